@@ -19,11 +19,12 @@ from tests.support.pages.browser import launch_chromium
 from tests.support.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-WIDE, NARROW = (1366, 860), (390, 780)
+WIDE, NARROW = (1366, 900), (390, 780)
 PAGES = (
     *("/", "/certificates", "/guests", "/processes", "/approvals", "/continuity"),
     *(
         "/deployments",
+        "/members",
         "/ssh",
         "/alerts",
         "/hooks",
@@ -72,8 +73,16 @@ def take_screenshot(page: Page, path: str, to: Path, *, full_page: bool = False)
     """Take a screenshot of one page and reduce its file size."""
     page.goto(page.evaluate("location.origin") + path)
     page.get_by_text("live", exact=True).wait_for()
-    # Hide the local account name so that the screenshots are reproducible.
+    page.evaluate("replaceRegion = () => {}; null")  # a live update would undo the changes below
+    # Hide the account name and temporary directories so that the screenshots are reproducible.
     page.locator(".who").evaluate("place => { place.textContent = 'ann' }")
+    page.locator("td small").evaluate_all(
+        r"""places => places.forEach(place => {
+            place.textContent = place.textContent
+                .replace(/^\S*\/cm-hosts-\w+\/\w+/, "/var/lib/certmesh")
+                .replace(/^\S*\/tls-\w+/, "/srv/tls");
+        })"""
+    )
     page.screenshot(path=to, full_page=full_page)
     with Image.open(to) as picture:
         picture.convert("RGB").quantize(PALETTE_SIZE, dither=Image.Dither.NONE).save(

@@ -84,7 +84,8 @@ def test_person_is_blocked_and_unblocked_in_a_browser(make_mesh: MakeMesh, tmp_p
         page = ErrorRecordingBrowserPage(browser.new_page()).page
         expect.set_options(timeout=60_000)
         page.goto(link.url)
-        page.get_by_role("link", name="People").click()
+        page.get_by_role("link", name="Devices and people").click()
+        page.get_by_role("link", name="People", exact=True).click()
         row = page.get_by_role("row").filter(has_text=ALICE)
         expect(row).to_contain_text("root on atlas")
         expect(page.locator("#rules")).to_contain_text("<b>carol</b>")

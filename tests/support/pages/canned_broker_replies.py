@@ -56,7 +56,7 @@ from broker.wire.inventory import (
 )
 from broker.wire.login import ListPeople, PeopleView
 from broker.wire.metrics import GetMetrics
-from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView
+from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView, TakeoverOutlook
 from broker.wire.notifications import ListNotifications, NotificationsView, SendTestNotification
 from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
 from broker.wire.renewal import HookTestReply, StartHookTest
@@ -257,6 +257,7 @@ class SampleMesh:
             survives_until=expiry,
             own=self.members[0],
             standbys=self.holders,
+            takeover=TakeoverOutlook("automatic"),
             outage=sample_outage_view(weakest="pi-4", survives_until=expiry),
             warnings=tuple(
                 f"{one.host} serves an old certificate (stale 3 h ago: {one.served_detail}): "
@@ -266,14 +267,20 @@ class SampleMesh:
             )
             + tuple(entry.warning for entry in self.services if entry.problem),
             deployments=tuple(
-                e for e in self._list_deployments(ListDeployments()).deployments if e.problem
+                e
+                for e in self._list_deployments(ListDeployments(limit=500)).deployments
+                if e.problem
             ),
         )
 
     def _list_deployments(self, request: ListDeployments) -> DeploymentsView:
         hosts = [describe_host(one, NOW) for one in self.members if one.state != "revoked"]
         entries = sorted((*hosts, *self.services), key=lambda entry: entry.host)
-        return DeploymentsView(tuple(e for e in entries if request.host in {"", e.host}))
+        names = sorted(e.host for e in hosts if request.host in {"", e.host})
+        later = [name for name in names if name > request.after]
+        page = later[: request.limit]
+        next_after = page[-1] if later != page else ""
+        return DeploymentsView(tuple(e for e in entries if e.host in page), next_after)
 
     def _list_members(self, request: ListMembers) -> MembersView:
         active = [one for one in self.members if one.state != "revoked"]

@@ -1,6 +1,7 @@
 """Dashboard pages, tested in a real browser."""
 
 import json
+import re
 from collections.abc import Iterator
 
 import msgspec
@@ -53,12 +54,13 @@ PAGES = {
     "/issue?way=acme": "Issue a certificate",
     "/trust": "Trust this CA",
     "/people": "Sign-in is off",
-    "/guests": "2 guests; next expiry",
+    "/guests": "2 devices",
+    "/members": "12 hosts",
     "/processes": "heartbeat is slow to respond",
     "/approvals": "is waiting to join",
-    "/continuity": "nas takes over",
-    "/deployments": "1 deployment needs attention",
-    "/ssh": "2 hosts and 1 user have SSH certificates",
+    "/continuity": "Failover and backups",
+    "/deployments": "1 service needs attention",
+    "/ssh": "2 hosts and 1 person have SSH certificates",
     "/alerts": "Alerts go to ntfy, webhook",
     "/hooks": "mail failed on the last run",
     "/audit": "Audit log:",
@@ -119,13 +121,17 @@ def test_every_page_loads_with_expected_headline(page: Page) -> None:
     for path, headline in PAGES.items():
         navigate_to_path(page, path)
         expect(page.locator("h1")).to_contain_text(headline)
+        expect(page.locator("#tabs a")).to_have_count(6)
+        expect(page.locator("#tabs [aria-current]")).to_have_count(1)
+        text = page.inner_text("body")
+        assert not re.findall(r"(?i)\b(?:guest|holder|deployment)s?\b", text), path
 
 
 @pytest.mark.long
 def test_approve_button_approves_join_request_as_operator(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
-    page.locator("#headline").get_by_role("link", name="Approvals").click()
+    page.locator("#problems").get_by_role("link", name="Review the requests").click()
     expect(page.locator(".words")).to_have_text(" ".join(WORDS), use_inner_text=False)
     expect(page.locator(".request")).to_contain_text("the names are allowed")
     page.get_by_role("button", name="Approve kitchen").click()
@@ -164,13 +170,13 @@ def test_alerts_page_names_a_failing_target_and_sends_a_test(
 @pytest.mark.long
 def test_revocation_updates_open_page_live(page: Page, dashboard_server: RunningDashboard) -> None:
     expect(page.locator("#stream")).to_have_text("live")
-    expect(page.locator("#hosts tbody a")).to_have_count(12)
+    expect(page.locator("#host-states h2")).to_have_text("12 hosts")
     dashboard_server.mesh.get_request_handlers()[RevokeMember](
         RevokeMember("wiki", "stolen", "bob")
     )
     dashboard_server.publish_roster_changed()
     expect(page.locator("#feed li").first).to_contain_text("wiki was revoked: stolen")
-    expect(page.locator("#hosts tbody a")).to_have_count(11)
+    expect(page.locator("#host-states h2")).to_have_text("11 hosts")
 
 
 @pytest.mark.long
@@ -181,7 +187,7 @@ def test_revoking_on_the_member_page_shows_how_many_nodes_reject_the_member(
     page.get_by_text("Revoke wiki…").click()
     page.get_by_label("Reason").fill("sold")
     page.get_by_role("button", name="Revoke wiki").click()
-    expect(page.locator("#about")).to_contain_text("9 of 11 nodes already reject it")
+    expect(page.locator("#about")).to_contain_text("9 of 11 hosts already reject it")
     assert dashboard_server.broker.received_requests(RevokeMember)[-1].reason == "sold"
 
 
@@ -204,14 +210,14 @@ def test_process_page_shows_pending_restart_until_it_completes(
 def test_restarting_the_console_process_first_warns_that_login_links_end(page: Page) -> None:
     navigate_to_path(page, "/processes")
     page.get_by_text("Restart…").nth(1).click()
-    expect(page.get_by_text("must run certmesh open again")).to_be_visible()
+    expect(page.get_by_text("with a link need a new one")).to_be_visible()
     expect(page.get_by_role("button", name="Restart console")).to_be_visible()
 
 
 @pytest.mark.long
 def test_hooks_page_starts_hook_test(page: Page, dashboard_server: RunningDashboard) -> None:
-    navigate_to_path(page, "/deployments")
-    page.get_by_role("link", name="Hooks on atlas").click()
+    navigate_to_path(page, "/settings")
+    page.get_by_role("link", name="Hooks").click()
     page.wait_for_url("**/hooks")
     with page.expect_navigation(url="**/hooks"):
         page.get_by_role("button", name="Test mail").click()
@@ -251,9 +257,9 @@ def test_policy_form_previews_impact_before_applying_without_javascript(
     no_js_page.get_by_label("Certificate lifetime").fill("20d")
     no_js_page.get_by_label("Networks").fill("")
     no_js_page.get_by_role("button", name="Preview changes").click()
-    expect(no_js_page.locator("h1")).to_have_text("1 member would no longer get new certificates.")
+    expect(no_js_page.locator("h1")).to_have_text("1 host would no longer get new certificates.")
     assert dashboard_server.mesh.policy == POLICY
-    no_js_page.get_by_role("button", name="Apply and exclude 1 member").click()
+    no_js_page.get_by_role("button", name="Apply and exclude 1 host").click()
     expect(no_js_page.locator("#policy")).to_contain_text("20 d")
     assert dashboard_server.mesh.policy == replace(POLICY, leaf_lifetime_s=20 * 86_400, networks=())
     plain.close()
@@ -304,7 +310,15 @@ def test_untrusted_text_is_html_escaped(page: Page, dashboard_server: RunningDas
     dashboard_server.mesh.write("member.revoked", XSS_PAYLOAD, host=XSS_PAYLOAD, reason=XSS_PAYLOAD)
     log = dashboard_server.paths.log / "gateway.log"
     log.write_text(f'{XSS_PAYLOAD}\n{{"event": "x", "host": {json.dumps(XSS_PAYLOAD)}}}\n')
-    for path in ("/", "/certificates", "/continuity", "/approvals", "/audit", "/processes/gateway"):
+    for path in (
+        "/",
+        "/members",
+        "/certificates",
+        "/continuity",
+        "/approvals",
+        "/audit",
+        "/processes/gateway",
+    ):
         navigate_to_path(page, path)
         expect(page.get_by_text("<img src=x").first).to_be_attached()
         assert page.locator("img[src=x]").count() == 0
@@ -325,6 +339,7 @@ def test_ca_outage_slider_and_hostname_filter_work_with_and_without_javascript(
     plain = browser.new_context(java_script_enabled=False)
     no_js_page = plain.new_page()
     no_js_page.goto(dashboard_server.create_login_link())
+    no_js_page.get_by_role("link", name="Activity").click()
     no_js_page.get_by_role("link", name="Certificates").click()
     no_js_page.get_by_label("Name").fill("wik")
     no_js_page.get_by_role("button", name="Filter").click()
@@ -340,7 +355,7 @@ def test_overview_turns_amber_when_a_failover_leaves_no_standby(
     mesh.approvals, mesh.members = [], mesh.members[:2]
     navigate_to_path(page, "/")
     expect(page.locator("#headline.good h1")).to_have_text("Everything is fine.")
-    expect(page.locator("#hosts tbody td:first-child")).to_have_text(["atlas", "nas"])
+    expect(page.locator("#survival .good")).to_contain_text("nas would take over")
     mesh.holders = (sample_primary_entry(), standby("nas", "away"))
     dashboard_server.record_and_publish_event(
         "failover.promoted", "atlas", host="atlas", cause="silence"
@@ -348,6 +363,7 @@ def test_overview_turns_amber_when_a_failover_leaves_no_standby(
     banner = page.locator("#headline.warn")
     expect(banner.locator("h1")).to_have_text("nas is offline. No standby is available.")
     expect(banner).to_contain_text("atlas took over")
+    expect(page.locator("#survival .warn")).to_contain_text("would not survive")
     expect(page.locator("nav a").first).to_have_text("Overview 1")
 
 
@@ -411,8 +427,8 @@ def test_dashboard_shows_guest_probe_results_and_lists_ssh_certificates(
         ).to_have_count(1)
         assert page.locator("img[src=x]").count() == 0
         expect(page.locator(".headline.warn")).to_contain_text("printer")
-    expect(page.locator("tbody tr").last).to_contain_text("ann SSH user")
-    expect(page.locator("tbody tr", has_text="SSH host")).to_contain_text("stale")
+    expect(page.locator("tbody tr").last).to_contain_text("ann person, SSH")
+    expect(page.locator("tbody tr", has_text="host, SSH")).to_contain_text("stale")
 
 
 @pytest.mark.long
@@ -435,16 +451,50 @@ def test_session_cookie_alone_cannot_add_a_standby(
 
 
 @pytest.mark.long
-def test_overview_with_200_members_loads_quickly(
+def test_200_hosts_leave_the_overview_short_and_can_be_searched(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
-    dashboard_server.mesh.members += tuple(
-        make_member_expiring_in(f"host-{item}", 12 + item / 20) for item in range(188)
-    )
+    mesh, hosts = dashboard_server.mesh, [f"host-{number}" for number in range(198)]
+    mesh.members = (*mesh.members[:2], *(make_member_expiring_in(host, 20) for host in hosts))
+    *working, last = (replace(mesh.services[0], host=host) for host in hosts)
+    mesh.services = (*working, replace(last, state="failed", problem="it failed"))
     navigate_to_path(page, "/")
-    expect(page.locator("#hosts")).to_contain_text("and 175 more hosts")
-    made_ms = page.evaluate("performance.getEntriesByType('navigation')[0].duration")
-    assert made_ms < 10_000, "this takes about 100 ms on an idle machine"
+    expect(page.locator("main h2")).to_contain_text(["Services", "Problems", "authority"])
+    expect(page.locator("#services tbody tr")).to_have_count(8)
+    expect(page.locator("#services tbody tr").first).to_contain_text("host-197")
+    for path, words in (("/deployments", "postfix host-99"), ("/members", "HOST-99")):
+        page.locator(f"#tabs a[href='{path}']").click()
+        expect(page.locator("#stream")).to_have_text("live")
+        page.get_by_role("searchbox").fill(words)
+        expect(page.locator("tbody a")).to_have_text(["host-99"])
+
+
+@pytest.mark.long
+def test_service_is_listed_as_a_service_and_never_as_a_device(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    mesh = dashboard_server.mesh
+    mesh.services = (replace(mesh.services[0], names=("mail.home.arpa",)),)
+    grants = [replace(PRINTER, label=label, owner="mail") for label in ("postfix@mail", "imap")]
+    dashboard_server.broker.answers[ListGuests] = lambda _: GuestsView((*grants, PRINTER), 3)
+    navigate_to_path(page, "/guests")
+    expect(page.locator("tbody a")).to_have_text(["printer"])
+    navigate_to_path(page, "/deployments")
+    expect(page.locator("td:first-child a")).to_have_attribute("href", "/guests/postfix%40mail")
+    expect(page.locator("#unused a")).to_have_text(["imap"])
+
+
+@pytest.mark.long
+def test_first_problem_appears_live_with_a_command_to_copy(
+    page: Page, dashboard_server: RunningDashboard
+) -> None:
+    mesh, members = dashboard_server.mesh, dashboard_server.mesh.members
+    mesh.approvals, mesh.members = [], members[:2]
+    navigate_to_path(page, "/")
+    expect(page.locator("#problems")).to_be_hidden()
+    mesh.members = members
+    dashboard_server.record_and_publish_event("member.joined", "gateway", host="pi-4")
+    expect(page.locator("#problems").get_by_role("button", name="Copy")).to_be_visible()
 
 
 @pytest.mark.long
@@ -522,8 +572,9 @@ def test_member_dashboard_shows_local_pages_and_points_to_primary(
 ) -> None:
     dashboard_server.serve_sample_mesh(SampleMeshSeenByMember())
     navigate_to_path(page, "/")
-    expect(page.locator("#self")).to_contain_text("run certmesh open on atlas")
-    assert page.locator("nav a").all_inner_texts() == ["Overview", "Deployments", "Processes"]
+    expect(page.locator("#self")).to_contain_text("certmesh open on atlas")
+    links = [tab.get_attribute("href") for tab in page.locator("#tabs a").all()]
+    assert links == ["/", "/deployments", "/trust", "/processes"]
     assert not page.locator("#upcoming").count()
     navigate_to_path(page, "/certificates")
     expect(page.locator("main")).to_contain_text("certmesh open on atlas")
@@ -538,12 +589,12 @@ def test_standby_dashboard_is_healthy_and_updates_on_promotion(
     navigate_to_path(page, "/continuity")
     expect(page.locator("#heir")).to_have_class("headline good")
     assert not page.locator("#heir li").count()
-    expect(page.locator("footer")).to_contain_text("nas, standby, term 3")
+    expect(page.locator("footer")).to_contain_text("nas, standby")
     mesh.is_primary = True
     dashboard_server.record_and_publish_event(
         "failover.promoted", "nas", host="nas", cause="atlas is silent"
     )
-    expect(page.locator("footer")).to_contain_text("nas, primary, term 4")
+    expect(page.locator("footer")).to_contain_text("nas, primary")
 
 
 @pytest.mark.long
@@ -557,9 +608,9 @@ def test_long_hook_output_is_truncated_on_overview(
         *dashboard_server.mesh.members[3:],
     )
     navigate_to_path(page, "/")
-    warning = page.locator(".warnings li").last
-    assert len(warning.inner_text()) < 320
-    expect(warning).to_contain_text("certmesh hook log on pi-4")
+    warning = page.locator("#problems li").last
+    assert len(warning.locator("p").inner_text()) < 320
+    expect(warning).to_contain_text(re.compile("On pi-4(sudo )?certmesh hook log"))
 
 
 @pytest.mark.long
@@ -573,9 +624,10 @@ def test_failed_service_shows_on_every_page_that_lists_it(
     mesh.guest_view = replace(mesh.guest_view, guest=replace(mesh.guest_view.guest, owner="mail"))
     for path in ("/", "/deployments", "/members/mail", "/guests/printer"):
         navigate_to_path(page, path)
-        expect(page.locator(".headline")).to_contain_text(problem)
+        expect(page.locator("#problems")).to_contain_text(problem)
         assert "good" not in (page.locator(".headline").get_attribute("class") or "")
-    expect(page.locator("#deployments .tag.bad")).to_have_text("failed (reload)")
+    expect(page.locator("#deployments .tag.bad")).to_have_text("failed")
+    expect(page.locator("#deployments")).to_contain_text("reload step")
 
 
 @pytest.mark.long

@@ -85,7 +85,7 @@ def download(page: Page, name: str) -> bytes:
 
 
 def fill_issue_form(page: Page, way: str, label: str, names: str) -> None:
-    page.get_by_role("link", name="Issue a certificate").click()
+    page.get_by_role("link", name="Add a device").click()
     with page.expect_navigation():  # also waits for the script that handles the form
         page.get_by_role("link", name=way).click()
     page.get_by_label("Device", exact=True).fill(label)
@@ -137,6 +137,7 @@ def test_pkcs12_file_is_encrypted_and_its_certificate_can_be_revoked(
     logs = (hosts.directory / "atlas" / "log").glob("*.log")
     assert password not in "".join(log.read_text() for log in logs)
 
+    page.get_by_role("link", name="Activity").click()
     page.get_by_role("link", name="Certificates").click()
     page.get_by_role("link", name=re.compile("Revoke .* of phone")).click()
     page.get_by_label("Reason").fill("lost")
@@ -171,6 +172,7 @@ def test_csr_is_signed_only_for_names_that_the_operator_enters(
     chain = x509.load_pem_x509_certificates(download(page, "printer.pem"))
     assert chain[0].public_key() == key.public_key()
     verify_server_chain(hosts, chain, name)
+    page.get_by_role("link", name="Activity").click()
     page.get_by_role("link", name="Certificates").click()
     again = download(page, "Download the certificate of printer")
     assert x509.load_pem_x509_certificates(again) == chain
@@ -203,7 +205,7 @@ def test_acme_credentials_match_the_command_and_a_revoked_guest_stays_listed(
     page.get_by_label("Reason").fill("replaced")
     page.get_by_role("button", name="Revoke proxy").click()
     expect(page.locator("#about")).to_contain_text("Revoked: replaced")
-    page.get_by_role("link", name="Guests").click()
+    page.get_by_role("link", name="Devices and people").click()
     page.get_by_role("link", name="Revoked").click()
     expect(page.locator("#list")).to_contain_text("proxy")
 
@@ -219,12 +221,12 @@ def test_invited_host_becomes_a_standby_and_backups_are_listed(
     page.get_by_role("link", name="Done").click()
     assert joined.returncode == 0, joined.stderr
     backup = json.loads(run(hosts, "backup create --json"))["backup"]["name"]
-    page.get_by_role("link", name="Continuity").click()
+    page.get_by_role("link", name="Failover").click()
     expect(page.locator("#backups")).to_contain_text(backup)
     page.wait_for_load_state()  # a script fills in the browser key
     page.get_by_label("Host").select_option("nas")
     page.get_by_role("button", name="Give it the CA key").click()
-    expect(page.locator("h1")).to_have_text("If atlas fails, nas takes over.")
+    expect(page.locator("#heir")).to_contain_text("The CA would survive a failure of atlas")
 
 
 def test_trust_page_shows_the_public_address_and_the_roots_fingerprint(
@@ -272,6 +274,7 @@ def test_https_listener_opens_on_request_and_accepts_only_its_own_sessions(
 def test_renew_button_renews_this_nodes_certificate(hosts: FakeHosts, page: Page) -> None:
     live = hosts.directory / "atlas" / "certs" / "atlas" / "live" / "cert.pem"
     before = live.read_bytes()
+    page.get_by_role("link", name="Hosts", exact=True).click()
     page.locator("#hosts").get_by_role("link", name="atlas").click()
     page.get_by_role("button", name="Renew the certificate now").click()
     eventually(lambda: live.read_bytes() != before, within_s=60)

@@ -7,19 +7,20 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from broker.errors import MalformedMessageError
 from broker.units import UnixSeconds
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Reply, Request
 from broker.wire.console_api import CreateInviteBody
+from broker.wire.deployments import ListDeployments
 from broker.wire.inventory import ListCertificates
 from tests.support.cli.sample_views import (
     DAY_S,
     NOW,
     node,
     sample_outage_view,
-    sample_primary_entry,
     standby,
     status,
 )
@@ -32,7 +33,8 @@ from tests.support.pages.sample_views import make_audit_row, workers
 from workers.console.site import timeline
 from workers.console.site.audit import ROWS_SHOWN, AuditFilter, search_audit_log
 from workers.console.site.certificates import search_certificates
-from workers.console.site.failover import fetch_recent_term_start_entries, find_next_primary
+from workers.console.site.deployments import fetch_services
+from workers.console.site.failover import fetch_recent_term_start_entries
 from workers.console.site.forms import decode_form
 from workers.console.site.headline import build_status_headline
 from workers.console.site.jinja_filters import TRUNCATE_LENGTH, truncate_text
@@ -66,19 +68,14 @@ def test_failover_history_is_found_without_scanning_the_whole_journal() -> None:
     assert client.request_count < 50
 
 
-def test_dashboard_predicts_no_next_primary_when_the_first_standby_is_unreachable() -> None:
-    """An unreachable standby still takes over first if its outbound connections work."""
-    unreachable = standby("nas", "unreachable", hint="open the ports")
-    ready = standby("pi", rank=1)
-    assert find_next_primary([sample_primary_entry(), unreachable, ready]) == (
-        None,
-        "open the ports",
-    )
-    assert find_next_primary([sample_primary_entry(), standby("nas", "locked"), ready]) == (
-        ready,
-        "",
-    )
-    assert find_next_primary([sample_primary_entry()]) == (None, "")
+def test_failing_service_beyond_the_pages_read_still_leads_the_list() -> None:
+    client = FakeBrokerClient()
+    failed = replace(client.mesh.services[0], host="wiki", state="failed", problem="it failed")
+    client.mesh.services += (failed,)
+    view = status(deployments=(failed,))
+    found = asyncio.run(fetch_services(client, view, ListDeployments(limit=3), pages=2))  # type: ignore[arg-type]  # a partial fake
+    hosts = [entry.host for entry in found.entries if entry.kind == "service"]
+    assert (hosts, found.next_after) == (["wiki", "mail"], "mail")
 
 
 @pytest.mark.parametrize("short", [10_000, 7])
@@ -120,7 +117,7 @@ def test_outage_timeline_uses_expiry_of_served_certificate() -> None:
         ({"node": node(ca="locked")}, "bad", "The CA is locked"),
         ({"node": node(storage="disk full")}, "bad", "atlas cannot write"),
         ({"node": node(role="standby", phase="suspecting")}, "bad", "The primary is not"),
-        ({"node": node(put_out="atlas was revoked")}, "bad", "This node is no longer"),
+        ({"node": node(put_out="atlas was revoked")}, "bad", "This host is no longer"),
         (
             {"survives_until": NOW, "outage": sample_outage_view(ends_first="revocation list")},
             "bad",

@@ -65,7 +65,7 @@ class AuditPageHandler:
         """Return the definition of the audit page."""
         return DashboardPageSpec(
             path="/audit",
-            title="Audit",
+            title="Audit log",
             template="audit.html",
             compose=self._build_audit_page_context,
             scope="audit",

@@ -29,6 +29,7 @@ from broker.wire.inventory import (
 )
 from broker.wire.node import GetStatus, StatusView
 from workers.console.site import timeline
+from workers.console.site.deployments import fetch_services
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.shared.certificates.pem import encode_certificate_pem
 from workers.shared.httpserver.routes import (
@@ -80,10 +81,14 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
         view.certificates, status.now, days * timeline.DAY_S
     )
     guest_list = await broker.ask(ListGuests(limit=GUESTS_MAX), GuestsView)
+    services = await fetch_services(broker, status, ListDeployments())
     guests = {guest.label: guest for guest in guest_list.guests}
     bars = timeline.build_bars(view.certificates, members, guests, axis, days * timeline.DAY_S)
     return {
         "authority": await broker.ask(GetCAInfo(), CAInfoView),
+        "service_states": {
+            (e.host, e.name): e.state for e in services.entries if e.kind == "service"
+        },
         "scale": axis,
         "bars": bars,
         "ending": list(dict.fromkeys(bar.certificate.holder for bar in bars if bar.ends)),
@@ -206,14 +211,12 @@ REVOKE_CERTIFICATE = DashboardPageSpec(
     template="revoke.html",
     compose=_preview_revocation,
     scope="admin",
-    listed=False,
 )
 MEMBER = DashboardPageSpec(
     path="/members/{host}",
-    title="Member",
+    title="Host",
     template="member.html",
     compose=_build_member_page_context,
-    listed=False,
 )
 ADD_MEMBER_NAME = replace(
     MEMBER, compose=_add_member_names, scope="admin", form=MemberNamesForm, retry=MEMBER

@@ -1,8 +1,7 @@
-"""The continuity page: standbys, backups, past terms and split-brain conflicts to review."""
+"""The failover page: standbys, backups, past terms and split-brain conflicts to review."""
 
 import hmac
 import shlex
-from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -29,12 +28,9 @@ async def _build_failover_page_context(request: HTTPRequest, broker: BrokerReque
         failover.ListMergeConflictReviews(limit=REVIEWS_SHOWN), failover.MergeConflictListView
     )
     lines = sorted(view.lines, key=lambda line: (line.role != "primary", line.rank))
-    successor, remedy = find_next_primary(lines)
     return {
         "standing": view,
         "lines": lines,
-        "successor": successor,
-        "remedy": remedy,
         "serves_acme": bool((await broker.ask(GetACMEEndpoints(), ACMEEndpointsView)).port),
         "reviews": reviews,
         "terms": await fetch_recent_term_start_entries(broker),
@@ -58,23 +54,9 @@ async def _fetch_standby_candidates_and_backups(broker: BrokerRequester) -> Cont
     return {**content, "backups": backups}
 
 
-def find_next_primary(
-    lines: Sequence[failover.StandbyListEntry],
-) -> tuple[failover.StandbyListEntry | None, str]:
-    """Return the standby that would take over, or None and a hint on how to get one.
-
-    `lines` are the CA key holders in failover order. If the first standby is unreachable, the
-    result is None, because members could not find it after a failover.
-    """
-    for line in lines:
-        if line.state in {"ready", "unreachable"}:
-            return (line, "") if line.state == "ready" else (None, line.hint)
-    return None, ""
-
-
 FAILOVER_PAGE = DashboardPageSpec(
     path="/continuity",
-    title="Continuity",
+    title="Failover",
     template="continuity.html",
     compose=_build_failover_page_context,
 )
@@ -113,7 +95,6 @@ ADD_STANDBY = replace(
     FAILOVER_PAGE,
     compose=_add_standby,
     scope="admin",
-    listed=False,
     form=AddStandbyForm,
     retry=FAILOVER_PAGE,
 )

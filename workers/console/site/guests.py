@@ -1,7 +1,16 @@
-"""The list of guests, and the page of a single guest."""
+"""The list of devices, and the page of one device or service."""
+
+from msgspec.structs import replace
 
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
-from broker.wire.guests import GetGuest, GuestsView, GuestView, ListGuests, get_service_name
+from broker.wire.guests import (
+    PROBE_PROBLEMS,
+    GetGuest,
+    GuestsView,
+    GuestView,
+    ListGuests,
+    get_service_name,
+)
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -10,24 +19,40 @@ from workers.shared.httpserver.routes import (
     validate_request,
 )
 
-PAGE_MAX = 200
+PAGES_MAX = 5
+
+
+async def fetch_guests(broker: BrokerRequester, first: ListGuests) -> GuestsView:
+    """Read several pages as one, because the CA keeps devices and services in the same list."""
+    view = await broker.ask(validate_request(first), GuestsView)
+    for _ in range(PAGES_MAX - 1):
+        if not view.next_after:
+            break
+        more = await broker.ask(replace(first, after=view.next_after), GuestsView)
+        view = replace(more, guests=view.guests + more.guests)
+    return view
 
 
 async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     revoked = request.query.get("revoked") == "true"
-    page = ListGuests(after=request.query.get("after", ""), limit=PAGE_MAX, revoked=revoked)
-    view = await broker.ask(page, GuestsView)
+    view = await fetch_guests(broker, ListGuests(request.query.get("after", ""), revoked=revoked))
     return {
-        "guests": view.guests,
-        "total": view.total,
+        "guests": [guest for guest in view.guests if revoked or not guest.owner],
         "next_after": view.next_after,
         "revoked": revoked,
+        "probe_problems": PROBE_PROBLEMS,
     }
 
 
 async def _build_guest_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     view = await broker.ask(validate_request(GetGuest(request.parameters["name"])), GuestView)
-    return {"view": view, "guest": view.guest, "deployment": await _find_deployment(view, broker)}
+    return {
+        "view": view,
+        "guest": view.guest,
+        "deployment": await _find_deployment(view, broker),
+        "section": "/deployments" if view.guest.owner else "/guests",
+        "probe_problems": PROBE_PROBLEMS,
+    }
 
 
 async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployment | None:
@@ -42,7 +67,7 @@ async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployme
 
 GUESTS = DashboardPageSpec(
     path="/guests",
-    title="Guests",
+    title="Devices",
     template="guests.html",
     compose=_build_guests_page_context,
     query=(
@@ -52,8 +77,7 @@ GUESTS = DashboardPageSpec(
 )
 GUEST = DashboardPageSpec(
     path="/guests/{name}",
-    title="Guest",
+    title="Device or service",
     template="guest.html",
     compose=_build_guest_page_context,
-    listed=False,
 )

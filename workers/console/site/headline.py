@@ -34,9 +34,7 @@ def build_status_headline(
 ) -> StatusHeadline:
     """Summarize the current health. `recent` holds the latest audit entries, oldest first."""
     if status.node.mesh is None:
-        return StatusHeadline(
-            "This node is not in a mesh.", "warn", "Run certmesh init or certmesh join."
-        )
+        return StatusHeadline("This host is not in a mesh.", "warn")
     if outage := _describe_current_outage(status, tick_ms):
         return outage
     unready = list_unready_standbys(status.standbys)
@@ -63,7 +61,7 @@ def build_status_headline(
         )
     if status.node.role in {"primary", "standby"}:
         return StatusHeadline("Everything is fine.", "good", _describe_healthy_mesh(status))
-    # A plain member knows nothing of other hosts and of guests.
+    # A plain member knows nothing of other hosts and of devices.
     return StatusHeadline(f"Everything is fine on {status.node.host}.", "good")
 
 
@@ -71,7 +69,7 @@ def _describe_current_outage(status: StatusView, tick_ms: int) -> StatusHeadline
     """Describe a problem that stops the CA or a host from working right now."""
     node, until = status.node, status.survives_until
     if node.put_out:
-        text = "This node is no longer accepted by the mesh."
+        text = "This host is no longer accepted by the mesh."
         return StatusHeadline(text, "bad", f"{node.put_out}.")
     if until is not None and until <= status.now:
         if deployment := name_first_expiring_deployment(status):

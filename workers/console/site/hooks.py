@@ -25,6 +25,5 @@ def build_hooks_page_spec(paths: Paths) -> DashboardPageSpec:
         template="hooks.html",
         compose=build_page_context,
         scope="admin",
-        listed=False,
         roster=False,
     )

@@ -189,6 +189,7 @@ async def _create_acme_credentials(
 ISSUE = DashboardPageSpec(
     path="/issue",
     title="Issue a certificate",
+    section="/guests",
     template="issue.html",
     compose=_build_issue_page_context,
     scope="invite",
@@ -197,6 +198,5 @@ ISSUE = DashboardPageSpec(
         StrQueryParameter(name="label", summary="The guest to fill in."),
         StrQueryParameter(name="use", summary="The use to select."),
     ),
-    listed=False,
 )
 ISSUED = replace(ISSUE, template="issued.html", compose=_issue, form=IssueForm, retry=ISSUE)

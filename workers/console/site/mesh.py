@@ -1,7 +1,7 @@
-"""The overview page: current health, the hosts, recent events and upcoming expiry dates."""
+"""The overview page: the services, the problems, recent events and upcoming expiry dates."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -12,16 +12,16 @@ from broker.display.vocabulary import Tone
 from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
 from broker.units import DAY_S, UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
+from broker.wire.deployments import ListDeployments
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
 from workers.console.site import upcoming
-from workers.console.site.failover import find_next_primary
+from workers.console.site.deployments import fetch_services
 from workers.console.site.headline import build_status_headline
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
 
 MEMBERS_SHOWN = 500
-HOSTS_SHOWN = 25
-EVENTS_SHOWN = 10
+EVENTS_SHOWN = 6
 EVENTS_READ = 200
 """Audit entries read to fill the event feed.
 
@@ -52,17 +52,16 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
         status = await broker.ask(GetStatus(limit=MEMBERS_SHOWN), StatusView)
         rows = (await broker.ask(ListAudit(limit=EVENTS_READ), AuditView)).rows
         events = build_event_feed_entries(rows, status.members)
-        active = (member for member in status.members if member.state != "revoked")
         has_roster = status.node.role in ("primary", "standby")
-        troubled = {entry.host for entry in status.deployments if entry.problem}
-        troubled |= {p.subject for p in status.problems if p.code.partition(".")[0] == "service"}
+        problems = collect_health_problems(status, tick_ms)
+        states = Counter(host.state for host in status.members if host.state != "revoked")
         return {
             "status": status,
-            "concerns": [p.text for p in collect_health_problems(status, tick_ms)],
             "headline": build_status_headline(status, tick_ms, rows),
-            "successor": find_next_primary(status.standbys)[0],
-            "hosts": sorted(active, key=partial(_host_display_sort_key, troubled))[:HOSTS_SHOWN],
-            "troubled": troubled,
+            "services": await fetch_services(broker, status, ListDeployments()),
+            "host_states": states if states.total() == status.member_count else {},
+            "problems": problems,
+            "concerns": [problem.text for problem in problems],
             "renewals": await upcoming.list_manual_renewals(broker) if has_roster else (),
             "soon": status.now + upcoming.SOON_S,
             "events": collapse_repeated_denials(events, status.now)[:EVENTS_SHOWN],
@@ -70,21 +69,6 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
 
     return DashboardPageSpec(
         path="/", title="Overview", template="mesh.html", compose=build_page_context, roster=False
-    )
-
-
-def _host_display_sort_key(
-    troubled: set[str], member: MemberListEntry
-) -> tuple[bool, bool, bool, bool, str]:
-    """Sort key: the primary, the standbys, hosts with a problem, offline hosts, all others."""
-    return (
-        member.role != "primary",
-        member.role != "standby",
-        member.delivery not in ("expired", "failed", "stale")
-        and not member.last_error
-        and member.host not in troubled,
-        member.state != "away",
-        member.host,
     )
 
 

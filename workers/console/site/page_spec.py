@@ -6,7 +6,13 @@ from typing import Any
 import msgspec
 
 from broker.wire.base import Body
-from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, Parameter, RouteScope
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    Parameter,
+    RouteScope,
+    StrQueryParameter,
+)
 
 
 class NonJSONReplyPlaceholder(Body, frozen=True):
@@ -15,6 +21,12 @@ class NonJSONReplyPlaceholder(Body, frozen=True):
 
 Content = Mapping[str, Any]
 Compose = Callable[[HTTPRequest, BrokerRequester], Awaitable[Content]]
+SEARCH = StrQueryParameter(name="q", summary="Only the rows that contain each of these words.")
+
+
+def matches_search(request: HTTPRequest, *cells: str) -> bool:
+    row = " ".join(cells).lower()
+    return all(word in row for word in request.query.get(SEARCH.name, "").lower().split())
 
 
 class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,7 +39,7 @@ class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
         compose: Fetches the template's variables.
         scope: The scope that a session needs.
         query: The accepted query parameters.
-        listed: Whether the page appears in the navigation bar.
+        section: The page that the navigation highlights, if `path` does not start with it.
         roster: Whether the page needs mesh-wide data, which only key holders have. Other nodes show
             a pointer to the primary instead.
         form: If set, the page is the result of posting this form.
@@ -41,7 +53,7 @@ class DashboardPageSpec(msgspec.Struct, frozen=True, kw_only=True):
     compose: Compose
     scope: RouteScope = "read"
     query: tuple[Parameter, ...] = ()
-    listed: bool = True
+    section: str = ""
     roster: bool = True
     form: type[Body] | None = None
     retry: "DashboardPageSpec | None" = None

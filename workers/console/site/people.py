@@ -19,7 +19,7 @@ async def _compose(request: HTTPRequest, broker: BrokerRequester) -> Content:
         "view": view,
         "after": after,
         "blocking": next((one.label for one in view.people if one.label == blocking), ""),
-        "commands": "\n".join(commands),
+        "laptop_commands": "\n".join(commands),
         "other_names": login_text.describe_other_names,
         "where": lambda roles: login_text.describe_access(roles, view.access),
     }

@@ -46,7 +46,7 @@ POLICY_FIELDS = (
     PolicyField("networks", "Networks", "one per line, such as 192.168.0.0/16; - for none"),
     PolicyField("wildcards", "Allow wildcard names", "", YES_NO),
     PolicyField(
-        "host_domain", "Host domain", "lan gives each member a name like nas.lan; - for none"
+        "host_domain", "Host domain", "lan gives each host a name like nas.lan; - for none"
     ),
     PolicyField("leaf_lifetime", "Certificate lifetime", "such as 30d"),
     PolicyField("renew_at", "Renew after this fraction of the lifetime", "such as 0.667"),
@@ -122,7 +122,6 @@ POLICY = DashboardPageSpec(
     template="policy.html",
     compose=_build_policy_page_context,
     scope="admin",
-    listed=False,
 )
 
 

@@ -77,7 +77,6 @@ def build_process_detail_page_spec(
         template="process.html",
         compose=build_page_context,
         scope="admin",
-        listed=False,
         roster=False,
     )
 

@@ -4,12 +4,14 @@ A page is a few broker requests and a template. Most forms are API routes that r
 their page. The one action that a session may take and an API token may not is adding a standby.
 """
 
+import os
 from collections.abc import Mapping, Sequence
 
 from aiohttp import web
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
+from broker.display import survival
 from broker.display.health import collect_health_problems
 from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
 from broker.runtime.paths import Paths
@@ -18,15 +20,17 @@ from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
-from workers.console.site import certificates, processes, render
+from workers.console.site import certificates, navigation, processes, render
 from workers.console.site.alerts import ALERTS
 from workers.console.site.approvals import APPROVALS
 from workers.console.site.audit import AuditPageHandler
+from workers.console.site.commands import Commands, detect_shell
 from workers.console.site.deployments import DEPLOYMENTS
 from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
 from workers.console.site.forms import build_form_routes, decode_form
 from workers.console.site.guests import GUEST, GUESTS
 from workers.console.site.hooks import build_hooks_page_spec
+from workers.console.site.hosts import HOSTS
 from workers.console.site.issue import ISSUE, ISSUED
 from workers.console.site.mesh import build_overview_page_spec
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
@@ -76,6 +80,7 @@ class DashboardSite:
         self.sessions = sessions
         self._tick_ms = settings.failover.tick.ms
         self._api = api
+        self._shell = detect_shell(paths.home, os.geteuid())
         self._renderer = render.TemplateRenderer()
         self._audit = AuditPageHandler()
         self.history = ProcessLivenessHistory()
@@ -83,6 +88,7 @@ class DashboardSite:
             build_overview_page_spec(self._tick_ms),
             certificates.CERTIFICATES,
             DEPLOYMENTS,
+            HOSTS,
             GUESTS,
             PEOPLE,
             SSH,
@@ -135,6 +141,8 @@ class DashboardSite:
             "heading": ERROR_HEADINGS.get(http_error.status, "The request failed"),
             "error": http_error.error,
             "primary": primary,
+            # The caller may be anonymous, and is not told the node's home.
+            "commands": Commands(self._shell._replace(options="")),
             "request_id": request_id,
             "accepts_certificates": bool(self.sessions.server_names),
         }
@@ -166,7 +174,9 @@ class DashboardSite:
                 return self._renderer.render(
                     spec.retry.template, content, to_http_error(error).status
                 )
-            return self._renderer.render(spec.template, {**shared, **content})
+            return self._renderer.render(
+                spec.template, {**shared, **content, "query": request.query}
+            )
 
         route = _build_html_route("GET", spec.path, serve, spec.scope, spec)
         if spec.form is None:
@@ -179,12 +189,14 @@ class DashboardSite:
         """Return the variables that every page can use."""
         scopes = caller.session.scopes
         knows_mesh = status.node.role in ("primary", "standby")
-        listed = (tab for tab in self._pages if tab.listed and has_scope(scopes, tab.scope))
+        allowed = (page for page in self._pages if has_scope(scopes, page.scope))
         return {
             "page": spec,
-            "tabs": [tab for tab in listed if knows_mesh or not tab.roster],
+            "tabs": navigation.list_tabs(p for p in allowed if knows_mesh or not p.roster),
+            "section": navigation.get_section(spec),
+            "commands": Commands(self._shell, status.node.host),
+            "survival": survival.describe(status),
             "knows_mesh": knows_mesh,
-            "is_primary": status.node.role == "primary",
             "may_admin": has_scope(scopes, "admin"),
             "may_invite": has_scope(scopes, "invite"),
             "may_approve": has_scope(scopes, "approve"),

@@ -27,7 +27,7 @@ async def _build_settings_page_context(
 
 SETTINGS = DashboardPageSpec(
     path="/settings",
-    title="Settings",
+    title="General",
     template="settings.html",
     compose=_build_settings_page_context,
     scope="admin",
@@ -43,11 +43,10 @@ async def _build_invites_page_context(
 
 INVITES = DashboardPageSpec(
     path="/invites",
-    title="Invite a host",
+    title="Invites",
     template="invites.html",
     compose=_build_invites_page_context,
     scope="invite",
-    listed=False,
 )
 
 

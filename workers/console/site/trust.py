@@ -68,10 +68,9 @@ def build_trust_page_spec(settings: Settings) -> DashboardPageSpec:
 
     return DashboardPageSpec(
         path="/trust",
-        title="Trust this CA",
+        title="Trust",
         template="trust.html",
         compose=build_page_context,
-        listed=False,
         roster=False,
     )
 

@@ -33,14 +33,14 @@ async def list_manual_renewals(broker: BrokerRequester) -> list[ManualRenewal]:
         broker, ListCertificates("active", "guest", limit=PAGE_SIZE), _is_manual
     )
     renewals += (
-        ManualRenewal(entry.not_after, entry.holder, "guest", f"/guests/{quote(entry.holder)}")
+        ManualRenewal(entry.not_after, entry.holder, "device", f"/guests/{quote(entry.holder)}")
         for entry in guests.certificates
     )
     users = await broker.ask(
         ListCertificates("active", "ssh-user", limit=PAGE_SIZE), CertificatesView
     )
     renewals += (
-        ManualRenewal(entry.not_after, entry.holder, "SSH user", "/ssh")
+        ManualRenewal(entry.not_after, entry.holder, "person, SSH", "/ssh")
         for entry in filter(_is_manual, users.certificates)
     )
     return sorted(renewals, key=lambda renewal: renewal.at)[:SHOWN]

@@ -8,7 +8,7 @@ for (const field of document.querySelectorAll('input[name="browser_key"]')) {
   field.value = localStorage.getItem("browser-key") ?? "";
 }
 
-for (const element of document.querySelectorAll("[data-needs-script], [data-copy]")) element.hidden = false;
+for (const element of document.querySelectorAll("[data-needs-script]")) element.hidden = false;
 document.addEventListener("click", async ({ target }) => {
   if (!target.matches("[data-copy]")) return;
   await navigator.clipboard.writeText(target.previousElementSibling.textContent);

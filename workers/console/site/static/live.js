@@ -21,7 +21,7 @@ function showStatus(text, lost) {
 // Do not replace a region in which the user is typing, has scrolled up or has expanded something.
 function isInUse(region) {
   const focused = document.activeElement;
-  const typing = region.contains(focused) && focused.matches("input, select, textarea, button, summary");
+  const typing = region.contains(focused) && focused.matches("input, select, textarea, button:not([data-copy]), summary");
   const changed = [...region.querySelectorAll("input, textarea")].some((element) => element.value !== element.defaultValue);
   const reading = [...region.querySelectorAll(".tail")].some((element) => element.scrollTop < -1);
   return typing || changed || reading || region.querySelector("details[open]") !== null;
