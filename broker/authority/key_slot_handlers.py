@@ -1,6 +1,7 @@
 """Add and remove the key slots that unlock this node's CA key.
 
 A change is authorized by one of the CA's passphrases, which is verified in a background thread.
+The recovery kit can authorize a new passphrase, which is how a lost one is replaced.
 Only one change runs at a time, and its result is applied only if the CA key directory has not
 changed in the meantime.
 
@@ -20,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 
 from broker import errors
-from broker.authority import inactive_ca_keys, unlock
+from broker.authority import inactive_ca_keys, root_key, unlock
 from broker.authority.key_slot_secret_files import delete_slot_secret_file, write_slot_secret
 from broker.authority.state import AuthorityState, KeySlotChange, NewKeySlot
 from broker.authority.vault import StoredCA, install_ca_key_directory
@@ -28,7 +29,8 @@ from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.formatting import format_datetime
-from broker.pki import slots
+from broker.pki import shared_root_key, slots
+from broker.pki.recovery_kit import parse_recovery_secret
 from broker.pki.seal import unlock_ca_keys_with_passphrase
 from broker.pki.seal_format import KDF_LANES, CASecretEncryptor, KDFCost, KeySlot, SealedKeys
 from broker.pki.totp import SECRET_BYTES as TOTP_SECRET_BYTES
@@ -56,7 +58,7 @@ def add_key_slot(
     """Add an unlock slot and reply once it is usable.
 
     Raises:
-        BadPassphraseError: The passphrase is wrong.
+        BadPassphraseError: The passphrase or the recovery kit is wrong.
         ForbiddenError: The policy does not allow unattended slots.
         ConflictError: A slot of this kind already exists, or there are too many slots.
         NotFoundError: The peer is not an active member.
@@ -74,7 +76,11 @@ def add_key_slot(
         authority.settings.ca.kdf_memory // 1024, authority.settings.ca.kdf_passes, KDF_LANES
     )
     sealer = CASecretEncryptor(vault.sealed.mesh_id, authority.core.random_bytes, caller.now)
-    job = partial(_generate_key_slot, vault.sealed, request, peer, sealer, cost)
+    if request.kit:
+        copies = root_key.find_copies_for_new_passphrase(authority, vault)
+        job = partial(_generate_with_kit, vault.sealed, request, copies, sealer, cost)
+    else:
+        job = partial(_generate_key_slot, vault.sealed, request, peer, sealer, cost)
     return _start_in_background(
         authority,
         caller,
@@ -249,6 +255,10 @@ def _check_slot_kind_allowed(
     For a peer slot, whose secret is split with another node, return that node's name and ID.
     """
     kind = request.slot_kind
+    if bool(request.kit) == bool(request.passphrase) or (request.kit and kind != "passphrase"):
+        raise errors.MalformedMessageError(
+            "a new slot needs either a passphrase or, only for a passphrase slot, the recovery kit"
+        )
     if kind == "recovery":
         raise errors.ConflictError(
             "cannot add a recovery slot: the recovery secret is generated once, when the mesh "
@@ -324,6 +334,22 @@ def _generate_key_slot(
         sealed, unlocked, request.slot_kind, slot_secret, sealer, peer=peer, guarded=totp_secret
     )
     return NewKeySlot(updated, slot, secret, peer_share, totp_secret)
+
+
+def _generate_with_kit(
+    sealed: SealedKeys,
+    request: key_slots.AddKeySlot,
+    copies: root_key.Copies | None,
+    sealer: CASecretEncryptor,
+    cost: KDFCost,
+) -> NewKeySlot:
+    """Verify the recovery kit and generate a passphrase slot. Runs in a background thread."""
+    opened = shared_root_key.unlock(sealed, parse_recovery_secret(request.kit))
+    key = None if copies is None else copies.decrypt(b"", request.kit)
+    updated, slot = slots.add_passphrase_to_unlocked(
+        sealed, opened, request.new, cost, sealer, root_key=key
+    )
+    return NewKeySlot(updated, slot)
 
 
 def _commit_or_wait_for_peer(

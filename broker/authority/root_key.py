@@ -2,21 +2,35 @@
 
 The node that created the CA has it in its CA key directory, where a passphrase or the recovery kit
 opens it. If it is shared, every key holder also has a copy in the journal that only the kit opens.
+
+A passphrase can be guessed offline, so a node that follows another primary erases its passphrase
+copies of every shared root key. It keeps its own copy for the kit, so that a journal row that is
+wrong, or is later lost, cannot cost the key.
 """
+
+from pathlib import Path
 
 import msgspec
 
 from broker import errors
 from broker.authority.state import AuthorityState
-from broker.authority.vault import StoredCA, find_sealed_root_key
+from broker.authority.vault import (
+    StoredCA,
+    find_sealed_root_key,
+    list_sibling_directories,
+    load_ca_key_directory,
+    overwrite_sealed_keys,
+)
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display import root_key as text
 from broker.node import standby_levels
-from broker.pki import seal, shared_root_key
+from broker.pki import seal, shared_root_key, slots
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.recovery_kit import parse_recovery_secret
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
 from broker.wire import facts
 from broker.wire.base import Ack
 from broker.wire.fact_levels import CURRENT_LEVEL
@@ -43,7 +57,7 @@ class Copies(msgspec.Struct, frozen=True):
         if not kit:
             return seal.decrypt_root_key(sealed, passphrase)
         secret = parse_recovery_secret(kit)
-        if not self.shared:
+        if not self.shared or sealed.has_kit_root_key:
             return seal.decrypt_root_key_with_recovery_kit(sealed, secret)
         return shared_root_key.decrypt(self.shared, self.vault.root, self.vault.sealed, secret)
 
@@ -56,10 +70,11 @@ def find_copies(authority: AuthorityState, vault: StoredCA) -> Copies:
 def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool) -> Copies:
     """Return the copies, or raise `NotFoundError` if the caller's kind of secret opens none."""
     copies, sharing = find_copies(authority, vault), get_sharing(authority)
-    if copies.local is not None or (sharing == "shared" and has_kit):
-        return copies
     host, here = find_host(authority), authority.node.host
-    if sharing == "shared":
+    opens_with_kit = sharing == "shared" or copies.local is not None
+    if host == here or (opens_with_kit and has_kit):
+        return copies
+    if opens_with_kit:
         elsewhere = f", or with the passphrase on {host}" if host else ""
         raise errors.NotFoundError(
             f"on {here}, only the recovery kit opens the root key",
@@ -86,19 +101,22 @@ def get_sharing(authority: AuthorityState) -> RootKeySharing:
 
 
 def find_host(authority: AuthorityState) -> str:
-    """Return the key holder that has the root key in its CA key directory, or "" if none does.
+    """Return the key holder on which the passphrase opens the root key, or "" if none is known.
 
     Key holders cannot be renamed, but a new machine can take a lost one's name. It has the key only
     if it was restored from a backup of a machine that had it.
     """
     node, vault, mesh = authority.node, authority.keys.vault, authority.node.get_mesh_row()
-    if vault is not None and find_sealed_root_key(authority.paths.authority, vault) is not None:
+    local = None if vault is None else find_sealed_root_key(authority.paths.authority, vault)
+    if local is not None and local.has_passphrase_root_key:
         return node.host
     if mesh is None:
         return ""
     ledger = authority.ledger
     rollover = ledger.find_rollover_by_new_root_pin(mesh.pin)
     created = ledger.get_history_record(1 if rollover is None else rollover.sequence).stamp
+    if created.term != ledger.term and ledger.get_shared_root_key(mesh.pin):
+        return ""  # the founder may have been a standby since
     founder = ledger.member_by_host(created.node)
     if founder is None or founder.role == "member" or founder.host == node.host:
         return ""
@@ -115,15 +133,65 @@ def find_host(authority: AuthorityState) -> str:
 
 
 def format_reminder(authority: AuthorityState) -> str:
-    """Return the note for `status` if the root key is lost, at risk, or guessable on a standby."""
-    sharing, node = get_sharing(authority), authority.node
-    if sharing == "shared" and node.role == "standby" and find_host(authority) == node.host:
-        return text.PASSPHRASE_COPY
-    if sharing != "undecided":
+    """Return the note for `status` if the root key is lost, or at risk without a decision."""
+    sharing = get_sharing(authority)
+    if sharing not in {"undecided", "declined"}:
         return ""
     host = find_host(authority)
-    is_only_holder = host and len(authority.ledger.list_ca_key_holders()) == 1
-    return "" if is_only_holder else text.format_reminder(host, "undecided")
+    if host and (sharing == "declined" or len(authority.ledger.list_ca_key_holders()) == 1):
+        return ""
+    return text.format_reminder(host, sharing)
+
+
+def follows_another_primary(authority: AuthorityState) -> bool:
+    """The role alone does not tell: a restored or locked primary gives it up for a while."""
+    node = authority.node
+    leader = None if node.election is None else node.election.leader
+    return node.role != "primary" and leader is not None and leader.host != node.host
+
+
+def erase_passphrase_copies(authority: AuthorityState) -> None:
+    """Unless this node leads, leave it only those copies of shared root keys that need the kit.
+
+    Raises:
+        StorageError: A write failed; it is safe to retry.
+    """
+    if not follows_another_primary(authority):
+        return
+    keys, directory = authority.keys, authority.paths.authority
+    if keys.vault is not None:
+        keys.vault = _erase_from(authority, directory, keys.vault)
+    for sibling in list_sibling_directories(directory):
+        try:
+            stored = load_ca_key_directory(sibling)
+        except errors.LedgerDamagedError:
+            continue  # it may be all that is left of a root key that was never shared
+        if stored is not None:
+            _erase_from(authority, sibling, stored)
+
+
+def _erase_from(authority: AuthorityState, directory: Path, stored: StoredCA) -> StoredCA:
+    sealed, pin = stored.sealed, compute_sha256_fingerprint(stored.root)
+    if not (
+        sealed.has_passphrase_root_key
+        and sealed.list_key_slots_of_kinds("recovery")
+        and authority.ledger.get_shared_root_key(pin)
+    ):
+        return stored
+    sealed = slots.remove_passphrase_root_keys(sealed)
+    overwrite_sealed_keys(directory, sealed)
+    log(EventName.CA_ROOT_KEY_RESTRICTED, pin=pin, detail="only the recovery kit opens it now")
+    return StoredCA(stored.root, stored.issuing, sealed)
+
+
+def find_copies_for_new_passphrase(authority: AuthorityState, vault: StoredCA) -> Copies | None:
+    """Return the root key, if a passphrase that the recovery kit sets here should open it."""
+    copies = find_copies(authority, vault)
+    if copies.local is None:
+        return None
+    if copies.shared:
+        return None if follows_another_primary(authority) else copies
+    return copies if copies.local.has_kit_root_key else None
 
 
 @handler(by=Service.CONSOLE, decision=True)

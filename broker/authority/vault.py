@@ -177,6 +177,17 @@ def find_sealed_root_key(directory: Path, vault: StoredCA) -> SealedKeys | None:
     return preserved.sealed if preserved is not None and has_root_key else None
 
 
+def list_sibling_directories(directory: Path) -> list[Path]:
+    """Return the inactive and kept vaults, and those that an interrupted change left behind."""
+    return sorted(path.parent for path in directory.parent.glob(f"{directory.name}.*/{KEYS_FILE}"))
+
+
+def overwrite_sealed_keys(directory: Path, sealed: SealedKeys) -> None:
+    """Replace a vault's keys atomically, without carrying over any copy of the root key."""
+    with _convert_os_errors_to_storage_errors(directory):
+        write_atomic(_locate_ca_key_directory(directory) / KEYS_FILE, _encode_sealed_keys(sealed))
+
+
 def write_key_slot_secret(path: Path, secret: bytes) -> None:
     """Durably write a slot secret with mode 0600, in a 0700 directory.
 
@@ -318,12 +329,13 @@ def _write_staging_directory(staged: Path, root: bytes, issuing: bytes, sealed: 
     create_and_fsync_file(
         staged / ISSUING_FILE, authority.der_to_pem(issuing).encode(), CERTIFICATE_MODE
     )
-    body = encode_untagged_struct(sealed)
-    content = encode_untagged_struct(
-        SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body)
-    )
-    create_and_fsync_file(staged / KEYS_FILE, content)
+    create_and_fsync_file(staged / KEYS_FILE, _encode_sealed_keys(sealed))
     fsync_directory(staged)
+
+
+def _encode_sealed_keys(sealed: SealedKeys) -> bytes:
+    body = encode_untagged_struct(sealed)
+    return encode_untagged_struct(SealedKeysFile(digest=hashlib.sha256(body).digest(), body=body))
 
 
 def _load_certificate(path: Path) -> x509.Certificate:

@@ -4,9 +4,9 @@ from broker.wire.root_key import RootKeySharing
 
 NEED = "adding a domain or renewing the CA needs it"
 SHARE_COMMAND = "certmesh ca share-root-key"
-PASSPHRASE_COPY = (
-    "this standby created the CA, so a thief could guess the passphrase of its root key; see "
-    '"Remove the passphrase copy" in the manual'
+KEEP_KIT = (
+    "keep the recovery kit: once a standby has taken over, the passphrase no longer opens the "
+    "root key"
 )
 
 

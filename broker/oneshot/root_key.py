@@ -45,7 +45,7 @@ def seal_root_key(paths: Paths, params: SealRootKeyParams) -> bytes:
         source = _find_on_node(paths, vault)
     if params.passphrase:
         key = seal.decrypt_root_key(source, params.passphrase.encode())
-    elif all(copy.is_passphrase_protected for copy in source.root_key_copies):
+    elif not source.has_kit_root_key:
         raise errors.BadPassphraseError(
             "only the passphrase opens this root key so far", hint="add --passphrase-file PATH"
         )

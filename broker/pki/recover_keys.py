@@ -63,7 +63,7 @@ def rebuild_key_slots(
         slot = sealer.create_passphrase_slot(opened.wrapping_key, secrets.passphrase, kdf)
         slots.append(slot)
         # A CA created by an older release's rollover has no root key copy for the recovery kit.
-        if any(not root.is_passphrase_protected for root in sealed.root_key_copies):
+        if sealed.has_kit_root_key:
             root_key = decrypt_root_key_with_recovery_kit(sealed, secrets.recovery)
             copies = (
                 sealer.encrypt_root_key_with_passphrase(

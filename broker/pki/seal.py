@@ -279,7 +279,12 @@ def decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes:
         NotFoundError: The root key is not here; only the node that created the mesh has it.
         BadPassphraseError: The root key was not sealed with this passphrase.
     """
-    _require_root_key_present(sealed)
+    if not sealed.has_passphrase_root_key:
+        raise NotFoundError(
+            "this node does not hold the root key in a form that the passphrase opens",
+            hint="use the recovery kit with --kit-file PATH; to see where the key is: "
+            "certmesh ca show",
+        )
     copies = [root for root in sealed.root_key_copies if root.is_passphrase_protected]
     for variant, root in product(list_variants(passphrase), copies):
         opened = decrypt_blob(

@@ -102,7 +102,7 @@ class SealedKeys(Body, frozen=True):
     """All of a CA's encrypted secrets on one node, as stored on disk.
 
     Attributes:
-        root: The first copy of the root key; None on a standby.
+        root: The first copy of the root key; None except on the node that created the CA.
         more_roots: Further copies of the root key, encrypted under other secrets.
         link: For an inactive CA, its wrapping key encrypted under the active CA's.
         back: For the next CA of a rollover, the active CA's wrapping key encrypted under its own.
@@ -122,6 +122,14 @@ class SealedKeys(Body, frozen=True):
     def root_key_copies(self) -> tuple[EncryptedRootKey, ...]:
         """All copies of the root key."""
         return self.more_roots if self.root is None else (self.root, *self.more_roots)
+
+    @property
+    def has_passphrase_root_key(self) -> bool:
+        return any(copy.is_passphrase_protected for copy in self.root_key_copies)
+
+    @property
+    def has_kit_root_key(self) -> bool:
+        return any(not copy.is_passphrase_protected for copy in self.root_key_copies)
 
     def find_slot(self, slot_id: str) -> KeySlot | None:
         return next((slot for slot in self.slots if slot.slot_id == slot_id), None)

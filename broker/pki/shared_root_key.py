@@ -38,7 +38,7 @@ def encrypt_with_secret(
     entropy: seal_format.Entropy,
 ) -> bytes:
     """Encrypt `root_key` given the recovery secret itself, and check that the result opens."""
-    wrapping_key = _unlock(sealed, secret)
+    wrapping_key = unlock(sealed, secret).wrapping_key
     sealer = seal_format.CASecretEncryptor(sealed.mesh_id, entropy, 0)
     recovery_key = recovery_kit.derive_recovery_public_key(secret)
     copy = encrypt(root, root_key, recovery_key, wrapping_key, sealer)
@@ -62,7 +62,7 @@ def decrypt(copy: bytes, root: bytes, sealed: seal_format.SealedKeys, secret: by
         BadPassphraseError: The secret is not this mesh's.
         LedgerDamagedError: The copy is not the key of `root`.
     """
-    inner = unwrap(copy, root, sealed.mesh_id, _unlock(sealed, secret)) or b""
+    inner = unwrap(copy, root, sealed.mesh_id, unlock(sealed, secret).wrapping_key) or b""
     info = seal_format.make_aead_associated_data(sealed.mesh_id, _make_purpose(root))
     root_key = recovery_kit.decrypt_with_recovery_kit(secret, inner, info) or b""
     try:
@@ -75,9 +75,10 @@ def decrypt(copy: bytes, root: bytes, sealed: seal_format.SealedKeys, secret: by
     return root_key
 
 
-def _unlock(sealed: seal_format.SealedKeys, secret: bytes) -> bytes:
+def unlock(sealed: seal_format.SealedKeys, secret: bytes) -> seal_format.DecryptedCAKeys:
+    """Open the CA keys for an operator who has only the recovery secret."""
     try:
-        return unlock_ca_keys_with_recovery_secret(sealed, secret).wrapping_key
+        return unlock_ca_keys_with_recovery_secret(sealed, secret)
     except BadPassphraseError as error:
         hint = "use the recovery kit that was printed when this mesh was created"
         raise BadPassphraseError(error.detail, hint=hint) from None

@@ -60,6 +60,8 @@ __all__ = [
     "TOTPAttempt",
     "add_key_slot_for_random_secret",
     "add_passphrase_slot",
+    "add_passphrase_to_unlocked",
+    "remove_passphrase_root_keys",
     "remove_slot",
     "verify_totp_code",
 ]
@@ -72,6 +74,7 @@ CODE_WINDOW = 1
 """Steps accepted on either side of the current one (RFC 6238 section 5.2)."""
 
 GUARD_PURPOSE = "slot guard"
+RESET_COMMAND = "certmesh ca slot add passphrase --kit"
 
 
 class PeerUnlockKeyShares(RedactedRepr, msgspec.Struct, frozen=True):
@@ -105,14 +108,7 @@ def add_passphrase_slot(
         NameNotAllowedError: The new passphrase is too short or too long.
         ConflictError: The two passphrases are the same, or there are too many slots.
     """
-    _require_free_slot(sealed)
-    length = len(normalize_passphrase(new).decode(errors="replace"))
-    if not PASSPHRASE_LENGTH_MIN <= length <= PASSPHRASE_LENGTH_MAX:
-        raise NameNotAllowedError(
-            f"the new passphrase has {length} characters, but must have {PASSPHRASE_LENGTH_MIN} "
-            f"to {PASSPHRASE_LENGTH_MAX}",
-            hint="use a passphrase such as six random words",
-        )
+    _check_new_passphrase(sealed, new)
     if constant_time.bytes_eq(normalize_passphrase(passphrase), normalize_passphrase(new)):
         raise ConflictError(
             "the new passphrase is the same as the current one",
@@ -121,6 +117,20 @@ def add_passphrase_slot(
         )
     opened = unlock_ca_keys_with_passphrase(sealed, passphrase)
     root_key = _try_decrypt_root_key(sealed, passphrase)
+    return add_passphrase_to_unlocked(sealed, opened, new, kdf, sealer, root_key=root_key)
+
+
+def add_passphrase_to_unlocked(
+    sealed: SealedKeys,
+    opened: DecryptedCAKeys,
+    new: bytes,
+    kdf: KDFCost,
+    sealer: CASecretEncryptor,
+    *,
+    root_key: bytes | None,
+) -> tuple[SealedKeys, KeySlot]:
+    """Like `add_passphrase_slot`, for a caller that has opened the keys with any secret."""
+    _check_new_passphrase(sealed, new)
     slot = sealer.create_passphrase_slot(opened.wrapping_key, new, kdf)
     copies: tuple[EncryptedRootKey, ...] = ()
     if root_key is not None:
@@ -192,9 +202,20 @@ def remove_slot(sealed: SealedKeys, passphrase: bytes, slot_id: str) -> SealedKe
     if roots and slot.kind == "passphrase":
         roots = _root_key_copies_after_removal(sealed, slot_id, passphrase)
     elif slot.kind == "recovery":
+        if roots and not sealed.has_passphrase_root_key:
+            raise ConflictError(
+                "cannot remove the recovery slot: only the recovery kit opens the root key",
+                hint=f"make this host the primary, and first run: {RESET_COMMAND}",
+            )
         roots = tuple(root for root in roots if root.slot_id != slot_id)
     slots = tuple(other for other in sealed.slots if other.slot_id != slot_id)
     return _replace_encrypted_root_key_copies(msgspec.structs.replace(sealed, slots=slots), roots)
+
+
+def remove_passphrase_root_keys(sealed: SealedKeys) -> SealedKeys:
+    """Return the keys with only those copies of the root key that the recovery kit opens."""
+    roots = tuple(root for root in sealed.root_key_copies if not root.is_passphrase_protected)
+    return _replace_encrypted_root_key_copies(sealed, roots)
 
 
 class TOTPAttempt(RedactedRepr, msgspec.Struct, frozen=True):
@@ -234,6 +255,17 @@ def verify_totp_code(sealed: SealedKeys, slot: KeySlot, secret: bytes, attempt: 
             reason=Reason.TOTP_REJECTED,
         )
     return step
+
+
+def _check_new_passphrase(sealed: SealedKeys, new: bytes) -> None:
+    _require_free_slot(sealed)
+    length = len(normalize_passphrase(new).decode(errors="replace"))
+    if not PASSPHRASE_LENGTH_MIN <= length <= PASSPHRASE_LENGTH_MAX:
+        raise NameNotAllowedError(
+            f"the new passphrase has {length} characters, but must have {PASSPHRASE_LENGTH_MIN} "
+            f"to {PASSPHRASE_LENGTH_MAX}",
+            hint="use a passphrase such as six random words",
+        )
 
 
 def _require_free_slot(sealed: SealedKeys) -> None:
@@ -281,7 +313,8 @@ def _root_key_copies_after_removal(
     raise ConflictError(
         "this slot's passphrase is the only one that unlocks the root key",
         hint="use that passphrase to add a new one, then remove the slot; if it is "
-        "lost, create a new CA first: certmesh ca rollover start",
+        f"lost, use the recovery kit ({RESET_COMMAND}), or else create a new CA first: "
+        "certmesh ca rollover start",
     )
 
 

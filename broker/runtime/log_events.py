@@ -230,6 +230,8 @@ class EventName(StrEnum):
     """A key slot for unlocking the CA was added."""
     CA_SLOT_REMOVED = "ca.slot_removed"
     """A key slot for unlocking the CA was removed."""
+    CA_ROOT_KEY_RESTRICTED = "ca.root_key_restricted"
+    """A former primary erased the copy of the root key that the passphrase opened."""
     CA_HALF_KEPT = "ca.half_kept"
     """This node stored a key share for another node's peer slot."""
     CA_HALF_GIVEN = "ca.half_given"

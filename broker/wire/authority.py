@@ -14,7 +14,7 @@ from broker.wire.root_key import KitText, RootKeySharing
 UNLOCK_TIMEOUT_MS = 30_000
 PassphraseText = Annotated[str, Meta(min_length=1, max_length=1024)]
 _ShortPassphraseText = Annotated[str, Meta(min_length=1, max_length=256)]
-_OptionalPassphraseText = Annotated[str, Meta(max_length=256)]
+OptionalPassphraseText = Annotated[str, Meta(max_length=256)]
 Passphrase = Annotated[bytes, Meta(max_length=1024)]
 
 
@@ -158,7 +158,7 @@ class UnlockAuthority(RedactedRepr, APIRequest[CAInfoView], frozen=True, tag="un
     "Renew the intermediate CA certificate under the same root.",
     scope="uid",
     schema="RenewCABody",
-    body_types={"passphrase": _OptionalPassphraseText},
+    body_types={"passphrase": OptionalPassphraseText},
     timeout_ms=UNLOCK_TIMEOUT_MS,
 )
 class RenewIssuingCertificate(
@@ -179,7 +179,7 @@ class RenewIssuingCertificate(
     "Reissue the intermediate CA certificate with other constraints or CRL URL.",
     scope="uid",
     schema="ReissueBody",
-    body_types={"passphrase": _OptionalPassphraseText},
+    body_types={"passphrase": OptionalPassphraseText},
     timeout_ms=UNLOCK_TIMEOUT_MS,
 )
 class ReissueIssuingCertificate(

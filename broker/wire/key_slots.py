@@ -10,10 +10,11 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from broker.wire.api import APIRequest, endpoint
-from broker.wire.authority import CAInfoView, Passphrase, PassphraseText
+from broker.wire.authority import CAInfoView, OptionalPassphraseText, Passphrase, PassphraseText
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Text, TOTPCode
 from broker.wire.node import NodeEndpoint
+from broker.wire.root_key import KitText
 from broker.wire.roster import AuthenticatedPeer
 
 SLOT_TIMEOUT_MS = 45_000
@@ -27,10 +28,10 @@ KeyShare = Annotated[bytes, Meta(min_length=KEY_SHARE_BYTES, max_length=KEY_SHAR
 
 @endpoint(
     "POST /v1/ca/slots",
-    "Add a key slot. Requires an existing passphrase.",
+    "Add a key slot. Requires an existing passphrase, or the recovery kit to add a passphrase.",
     scope="uid",
     schema="AddSlotBody",
-    body_types={"passphrase": PassphraseText, "new": Text},
+    body_types={"passphrase": OptionalPassphraseText, "new": Text},
     timeout_ms=SLOT_TIMEOUT_MS,
     idempotent=False,
 )
@@ -38,14 +39,15 @@ class AddKeySlot(RedactedRepr, APIRequest["KeySlotChangeReply"], frozen=True, ta
     """Add a key slot, given an existing passphrase. Key derivation runs in the background.
 
     `new` is the passphrase to add. For a `peer` slot, `peer` is the member that must consent to
-    each unlock.
+    each unlock. To add a passphrase, the recovery kit `kit` can take the place of `passphrase`.
     """
 
     slot_kind: SlotKind
-    passphrase: Passphrase
+    passphrase: Passphrase = b""
     operator: Text = ""
     new: Passphrase = b""
     peer: Text = ""
+    kit: KitText = ""
 
 
 @endpoint(

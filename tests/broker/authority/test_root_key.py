@@ -1,12 +1,12 @@
 """The root key outlives the first machine, and only the recovery kit opens the shared copy."""
 
-import shutil
 from pathlib import Path
 
 import pytest
 
 from broker import errors
 from broker.authority import root_key
+from broker.authority.vault import load_ca_key_directory
 from broker.cli.commands.recovery.failover_forecast import FailoverForecast
 from broker.clock import wall_clock_s
 from broker.oneshot.root_key import seal_root_key
@@ -30,6 +30,7 @@ from broker.wire.failover import (
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
+from tests.support.mesh import key_slot_helpers
 from tests.support.mesh.backup_helpers import (
     RestoreTarget,
     restore_node_from_backup,
@@ -138,7 +139,8 @@ def test_unshared_key_is_reported_before_and_after_its_loss(old_mesh: InProcessM
     assert (locate(birch), locate(old_mesh["atlas"]), drill(birch)) == ("", "", "warn")
     assert "share-root-key --backup" in remind(birch)
     birch.ask(Service.CONSOLE, DeclineRootKey("ann"), Ack)
-    assert (drill(birch), remind(birch)) == ("skip", "")
+    assert drill(birch) == "warn"
+    assert "share-root-key --backup" in remind(birch)
 
 
 def promote(mesh: InProcessMesh, host: str) -> None:
@@ -162,16 +164,82 @@ def test_restored_node_has_the_key_only_if_its_backup_did(
     assert locate(atlas) == locate(old_mesh["birch"]) == holder
 
 
-def test_first_node_can_give_up_its_passphrase_copy(mesh: InProcessMesh) -> None:
-    atlas = mesh["atlas"]
+def list_guessable(node: InProcessNode) -> list[str]:
+    """Return the directories on this node's disk in which a passphrase opens a root key."""
+    vaults = sorted(path.parent for path in node.broker.paths.home.rglob("keys.sealed"))
+    return [v.name for v in vaults if load_ca_key_directory(v).sealed.has_passphrase_root_key]
+
+
+def test_first_node_erases_its_passphrase_copy_as_a_standby(mesh: InProcessMesh) -> None:
+    atlas, options = mesh["atlas"], {"domains": ("example.org",)}
+    assert (list_guessable(atlas), locate(mesh["birch"])) == (["ca"], "atlas")
     promote(mesh, "birch")
-    mesh.run(8_000, until=lambda: "passphrase" in remind(atlas))
-    mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
-    mesh.run(8_000)
-    shutil.rmtree(atlas.broker.paths.home / "ca.kept")
-    mesh.nominate_standby("atlas")
-    assert (find_copies(atlas).local, locate(atlas), remind(atlas)) == (None, "", "")
-    assert find_copies(atlas).decrypt(b"", atlas.broker.creation.recovery)
+    assert (list_guessable(atlas), locate(atlas), locate(mesh["birch"])) == ([], "", "")
+    promote(mesh, "atlas")
+    with pytest.raises(errors.NotFoundError) as refusal:
+        reissue_intermediate(atlas, PASSPHRASE, **options)
+    assert "--kit-file" in refusal.value.hint
+    slot = key_slot_helpers.get_newest_key_slot_id(atlas.broker, "recovery")
+    with pytest.raises(errors.ConflictError):
+        key_slot_helpers.send_key_slot_request(
+            atlas.broker, key_slot_helpers.make_remove_key_slot_request(slot)
+        )
+    reissue_intermediate(atlas, "", kit=atlas.broker.creation.recovery, **options)
+    assert list_guessable(atlas) == []
+
+
+@pytest.mark.parametrize("is_removed", [False, True], ids=["standby", "removed"])
+def test_deposed_primary_erases_its_copy(mesh: InProcessMesh, *, is_removed: bool) -> None:
+    mesh.run(2_000)
+    mesh.cuts |= {("atlas", "birch"), ("atlas", "cedar")}
+    mesh.run(30_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+    if is_removed:
+        mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    mesh.cuts.clear()
+    mesh.run(15_000)
+    assert list_guessable(mesh["atlas"]) == []
+
+
+def test_standby_keeps_an_unshared_key_until_it_is_shared(old_mesh: InProcessMesh) -> None:
+    atlas, birch = old_mesh["atlas"], old_mesh["birch"]
+    atlas.ask(Service.CONSOLE, DeclineRootKey("ann"), Ack)
+    promote(old_mesh, "birch")
+    assert (list_guessable(atlas), drill(birch), remind(birch)) == (["ca"], "skip", "")
+    backup = str(take_backup(atlas.broker))
+    birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    old_mesh.run(8_000)
+    old_mesh.nominate_standby("atlas")
+    assert list_guessable(atlas) == ["ca.kept"]
+    share(birch, backup)
+    old_mesh.run(3_000)
+    assert list_guessable(atlas) == []
+
+
+def test_node_without_a_recovery_slot_keeps_its_copy(mesh: InProcessMesh) -> None:
+    atlas = mesh["atlas"].broker
+    slot = key_slot_helpers.get_newest_key_slot_id(atlas, "recovery")
+    key_slot_helpers.send_key_slot_request(
+        atlas, key_slot_helpers.make_remove_key_slot_request(slot)
+    )
+    promote(mesh, "birch")
+    assert (atlas.subsystems.node.role, list_guessable(mesh["atlas"])) == ("standby", ["ca"])
+
+
+def test_restored_primary_keeps_its_passphrase_copy(mesh: InProcessMesh) -> None:
+    lost = mesh["atlas"].broker
+    atlas = restore_node_from_backup(mesh, take_backup(lost), lost.creation.recovery)
+    run_until_restored_node_is_primary(mesh, atlas)
+    assert list_guessable(atlas) == ["ca"]
+
+
+def test_standby_erases_its_copy_of_the_next_root_too(home: Path) -> None:
+    with install_fake_clock() as clock:
+        mesh = create_default_mesh(home, clock)
+        start_rollover(mesh)
+        mesh.run(6_000)
+        assert len(list_guessable(mesh["atlas"])) == 2
+        promote(mesh, "borea")
+        assert list_guessable(mesh["atlas"]) == []
 
 
 def test_sharing_waits_for_an_older_standby(old_mesh: InProcessMesh) -> None:

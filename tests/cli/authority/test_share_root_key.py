@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from broker.cli.context import CLIContext
+from broker.pki.recovery_kit import format_recovery_secret
 from broker.runtime.exit_codes import Exit
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.backup_helpers import take_backup
@@ -61,3 +63,36 @@ def test_key_from_an_old_backup_serves_every_command(real_mesh, certmesh, kit, h
     start = ("ca", "rollover", "start", "--passphrase-file", "-", *kit, "--json")
     pin = birch(*start, typed=PASSPHRASE).body["next_pin"]
     assert real_mesh["birch"].broker.ledger.get_rollover_cross_certificate(pin)
+
+
+def test_rollover_prompts_for_the_kit(real_mesh, certmesh, kit, home, monkeypatch) -> None:
+    assert "keep the recovery kit" in certmesh("ca", "share-root-key", *kit).err
+    real_mesh.run(2_000)
+    stop_primary_and_await_failover(real_mesh)
+    real_mesh.run(2_000)
+    birch = real_mesh["birch"].broker
+    answers = iter((PASSPHRASE, birch.creation.recovery))
+    monkeypatch.setattr(CLIContext, "is_interactive", True)
+    monkeypatch.setattr("click.prompt", lambda *_args, **_options: next(answers))
+    started = certmesh("--home", str(home / "birch"), "ca", "rollover", "start", "--json")
+    assert birch.ledger.get_rollover_cross_certificate(started.body["next_pin"])
+
+
+@pytest.mark.parametrize("host", ["atlas", "birch"])
+def test_kit_replaces_the_passphrase_of_a_locked_key_holder(certmesh, kit, home, host) -> None:
+    def ca(*words: str):
+        return certmesh("--home", str(home / host), "--yes", "ca", *words, typed="six new words")
+
+    add, new = (
+        ("slot", "add", "passphrase", "--new-passphrase-file", "-"),
+        ("--passphrase-file", "-"),
+    )
+    (home / "wrong").write_text(format_recovery_secret(bytes(32)))
+    old = ca("slot", "list", "--json").body["slots"][0]["slot_id"]
+    assert ca("lock").status == Exit.OK
+    assert ca(*add, "--kit-file", str(home / "wrong"), "--json").body["code"] == "bad_passphrase"
+    assert ca("slot", "add", "totp", *kit).status == Exit.USAGE
+    assert ca(*add, *kit).status == Exit.OK
+    assert ca("unlock", *new).status == Exit.OK
+    assert ca("slot", "remove", old, *new).status == Exit.OK
+    assert (ca("request", str(home / "ca.csr"), *new).status == Exit.OK) == (host == "atlas")

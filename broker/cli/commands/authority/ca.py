@@ -164,7 +164,7 @@ def renew(ctx: CLIContext, *, passphrase_file: str | None, kit_file: str | None)
     """Renew the intermediate CA certificate.
 
     The root stays the same, so clients need no changes. This needs the root key, which the
-    passphrase opens on the node that created the CA, and the recovery kit on any key holder.
+    passphrase opens on the first primary until a takeover, and the recovery kit on any key holder.
     """
     passphrase, kit = root_key.read_secrets(ctx, passphrase_file, kit_file)
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)

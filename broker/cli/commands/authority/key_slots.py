@@ -1,7 +1,7 @@
 """`certmesh ca slot`: manage the unlock methods (slots) of this node's CA key.
 
 Every change requires an existing CA passphrase, from a hidden prompt or a file. To change a
-passphrase, add the new one, then use it to remove the old one.
+passphrase, add the new one, then use it to remove the old one. The recovery kit can add one too.
 """
 
 from shlex import quote
@@ -9,6 +9,7 @@ from typing import cast
 
 import click
 
+from broker.cli.commands.authority import root_key
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.arguments import resolve_id_from_prefix_or_host
@@ -85,6 +86,13 @@ def list_(ctx: CLIContext) -> None:
     metavar="PATH|-",
     help="Read the new passphrase from a file or stdin (for KIND passphrase).",
 )
+@click.option(
+    "--kit",
+    "use_kit",
+    is_flag=True,
+    help="Prompt for the recovery kit instead of a lost passphrase (for KIND passphrase).",
+)
+@click.option("--kit-file", metavar="PATH|-", help="Like --kit, but read it from a file or stdin.")
 @pass_session
 def add(
     ctx: CLIContext,
@@ -93,10 +101,13 @@ def add(
     peer: str,
     passphrase_file: str | None,
     new_passphrase_file: str | None,
+    use_kit: bool,
+    kit_file: str | None,
 ) -> None:
     """Add an unlock method.
 
-    Requires an existing passphrase, and exits with status 7 if it is wrong.
+    Requires an existing passphrase, and exits with status 7 if it is wrong. If you have lost it,
+    run `ca slot add passphrase --kit` on each key holder. The CA may be locked.
     """
     if bool(peer) != (kind == "peer"):
         raise click.UsageError(
@@ -104,9 +115,19 @@ def add(
         )
     if new_passphrase_file and kind != "passphrase":
         raise click.UsageError("--new-passphrase-file is only valid for kind passphrase")
-    passphrase = _read_current_passphrase(ctx, passphrase_file)
+    use_kit = use_kit or bool(kit_file)
+    if use_kit and (kind != "passphrase" or passphrase_file):
+        raise click.UsageError(
+            "the recovery kit is only valid for kind passphrase, and without --passphrase-file"
+        )
+    if kit_file == new_passphrase_file == "-":
+        raise click.UsageError("--kit-file and --new-passphrase-file cannot both read stdin")
+    kit = root_key.read_kit(ctx, kit_file) if use_kit else ""
+    passphrase = "" if use_kit else _read_current_passphrase(ctx, passphrase_file)
     new = _read_new_passphrase(ctx, new_passphrase_file) if kind == "passphrase" else ""
-    request = AddKeySlot(cast("SlotKind", kind), passphrase.encode(), new=new.encode(), peer=peer)
+    request = AddKeySlot(
+        cast("SlotKind", kind), passphrase.encode(), new=new.encode(), peer=peer, kit=kit
+    )
     api = ctx.create_api_client(CHANGE_TIMEOUT_MS)
     added = ctx.unless_done(lambda: api.call(request))
     answer = added or _find_existing_key_slot(api.call(GetCAInfo()), kind, peer)

@@ -83,8 +83,8 @@ def start(
     the same root, use `ca reissue` instead. If the root is constrained, add them here, finish the
     rollover, and then run `ca reissue` with the same options to add them to the policy.
 
-    The old root cross-signs the new one. Except on the node that created the CA, that needs
-    --kit-file as well as the passphrase.
+    The old root cross-signs the new one. Where the passphrase does not open the root key (see
+    `ca show`), that also needs the recovery kit.
     """
     secret = (
         read_secret_from_file_or_stdin(passphrase_file)
@@ -93,10 +93,7 @@ def start(
     )
     kit = root_key.read_kit(ctx, kit_file) if kit_file else ""
     if not kit_file and root_key.needs_kit(ctx):
-        ctx.screen.print_note(
-            "without --kit-file, this node cannot cross-sign the new root, so every client will "
-            "need that root; to start over: certmesh ca rollover abort"
-        )
+        kit = _ask_for_kit(ctx, may_prompt=not passphrase_file)
     api = ctx.create_api_client(START_TIMEOUT_MS)
     request = StartRollover(
         secret.encode(), names=names, networks=networks, constrain_root=constrain_root, kit=kit
@@ -106,6 +103,21 @@ def start(
         return _print_rollover_status(ctx, api.call(request), changed=True)
     started = ctx.unless_done(lambda: api.call(request))
     return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
+
+
+def _ask_for_kit(ctx: CLIContext, *, may_prompt: bool) -> str:
+    """The kit is optional, because a rollover is also the way out for an owner who has lost it."""
+    if ctx.create_api_client().call(GetRollover()).phase != "none":
+        return ""
+    if may_prompt:
+        question = "Recovery secret (from the kit; leave empty to skip cross-signing)"
+        if kit := click.prompt(question, "", hide_input=True, show_default=False, err=True):
+            return str(kit)
+    ctx.screen.print_note(
+        "without --kit-file, this node cannot cross-sign the new root, so every client will "
+        "need that root; to start over: certmesh ca rollover abort"
+    )
+    return ""
 
 
 @rollover.command()

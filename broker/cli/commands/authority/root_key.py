@@ -14,6 +14,7 @@ from broker.display import root_key as text
 from broker.errors import MeshError
 from broker.wire import root_key as wire
 from broker.wire.authority import GetCAInfo
+from broker.wire.failover import ListStandbys
 from broker.wire.node import GetNode
 
 kit_option = click.option(
@@ -45,7 +46,7 @@ def read_secrets(
 
 
 def needs_kit(ctx: CLIContext) -> bool:
-    """Return whether this node has only the shared copy. A stopped node cannot tell."""
+    """Return whether only the kit opens the root key here. A stopped node cannot tell."""
     try:
         api = ctx.create_api_client()
         view = api.call(GetCAInfo())
@@ -78,9 +79,9 @@ def share_root_key(
 ) -> None:
     """Give every key holder the encrypted root key.
 
-    Only the recovery kit opens their copy. A new mesh shares the key from the start. In an older
-    one, run this on the node that created the CA, or with --backup on any key holder. It cannot be
-    undone.
+    Only the recovery kit opens their copy, and the passphrase stops opening the original when its
+    host is a standby. A new mesh shares the key from the start. In an older one, run this on the
+    host that created the CA, or with --backup on any key holder. It cannot be undone.
     """
     if decline and (kit_file or backup or passphrase_file):
         raise click.UsageError("--decline cannot be combined with a kit, backup or passphrase")
@@ -92,11 +93,16 @@ def share_root_key(
         copy = _seal(ctx, kit_file, backup, passphrase_file)
         done = ctx.unless_done(lambda: api.call(wire.ShareRootKey(copy)))
     sharing: wire.RootKeySharing = "declined" if decline else "shared"
+    host = view.root_key
+    if host and not decline and host != api.call(ListStandbys()).primary:
+        host = ""  # a standby erases its copy as soon as it has the journal's
     if ctx.json:
-        fields = {"root_key": view.root_key, "root_key_sharing": sharing}
+        fields = {"root_key": host, "root_key_sharing": sharing}
         ctx.screen.print_json("ca-share-root-key", fields | {"changed": done is not None})
     else:
-        ctx.screen.line(f"the root key is {text.describe(view.root_key, sharing)}")
+        ctx.screen.line(f"the root key is {text.describe(host, sharing)}")
+    if done is not None and not decline:
+        ctx.screen.print_note(text.KEEP_KIT)
 
 
 def _seal(

@@ -435,7 +435,11 @@ def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, st
         return []
     first, *others = recovery_kit.format_secret_lines(created.recovery)
     rows = [("recovery", first), *(("", line) for line in others)]
-    return [*rows, ("", "write this down now: you need it to restore the CA from a backup")]
+    return [
+        *rows,
+        ("", "write this down now: you need it to restore the CA from a backup"),
+        ("", "and to renew the CA or add a domain once a standby has taken over"),
+    ]
 
 
 def _print_totp_qr(ctx: CLIContext, created: CreateMeshResult) -> None:

@@ -36,7 +36,8 @@ What it is
     With this page and a backup file, you can restore the CA on a new machine, even without the
     passphrase. Anyone who has this page and the disk of a CA node can do the same. Store it in a
     safe place, separately from the backups. The secret also opens the root key on any CA node,
-    for `certmesh ca renew` and `certmesh ca reissue`.
+    for `certmesh ca renew` and `certmesh ca reissue`. Once a standby has taken over, nothing else
+    opens that key. If you lose the passphrase: certmesh ca slot add passphrase --kit
 
 How to use it
     1. Install certmesh on the new machine. Copy a backup file (*.cmbackup) there.

@@ -93,7 +93,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         detail = root_key.describe(host, sharing)
         if sharing == "shared":
             return DrillCheckResult("root key", "ok", detail)
-        is_settled = sharing == "declined" or (host and sharing != "undecided")
+        is_settled = host and sharing != "undecided"
         detail, hint = f"{detail}, and {root_key.NEED}", root_key.advise(host, sharing)
         return DrillCheckResult("root key", "skip" if is_settled else "warn", detail, hint)
 
