@@ -1,5 +1,7 @@
 """Operator requests to block and unblock people, and to revoke an SSH label along with them."""
 
+from shlex import quote
+
 from msgspec.structs import replace
 
 from broker.authority.revocation import record_revocation
@@ -67,19 +69,17 @@ def _choose_labels_to_block(ledger: Ledger, request: wire.BlockPerson) -> list[s
     """
     name = _normalize(request.label)
     users = ledger.list_labels_that_used_name(logic.normalize_email(name))
-    own = _find_label(ledger, name)
+    own, substitute = _find_label(ledger, name), logic.make_block_label(name)
     if not own and (users or request.force) and logic.is_person_label(name):
         own = name
+    elif not own and request.force and logic.is_person_label(substitute):
+        own = substitute
     if labels := list(filter(None, dict.fromkeys((own, *users)))):
         return labels
     hint = "see certmesh login list"
-    if logic.is_person_label(name):
-        hint += f"; to refuse future sign-ins with this name: certmesh login block {name} --force"
-    elif "@" in name:
-        hint += (
-            "; an address that cannot be a label can be blocked only after its first sign-in, so "
-            "disable the account at the provider"
-        )
+    if logic.is_person_label(substitute):
+        command = f"certmesh login block {quote(name)} --force"
+        hint += f"; to refuse future sign-ins with this name: {command}"
     raise NotFoundError(f"the CA has no record of a sign-in by {name[:80]!r}", hint=hint)
 
 
@@ -121,7 +121,9 @@ def unblock_person(
     linked = {name for row in ledger.list_login_certificates(label)[-1:] for name in row.names}
     linked.update(ledger.list_labels_that_used_name(label))
     remaining = (
-        n for n in sorted(linked) if logic.is_person_label(n) and list_open_blocks(ledger, n)
+        n
+        for n in sorted(map(logic.make_block_label, linked))
+        if logic.is_person_label(n) and list_open_blocks(ledger, n)
     )
     return wire.PersonUnblockAnswer(label, bool(blocks), tuple(remaining))
 
@@ -163,10 +165,11 @@ def _get_person_id(ledger: Ledger, label: str) -> str:
 def _find_label(ledger: Ledger, name: str) -> str:
     """Return the label of the person with this label or verified address, or ""."""
     name = _normalize(name)
-    if ledger.list_person_ids(name) or list_open_blocks(ledger, name):
-        return name
+    label = logic.make_block_label(name)
+    if ledger.list_person_ids(name) or list_open_blocks(ledger, label):
+        return label
     return ledger.find_person_label_by_email(name) or (
-        name if ledger.list_login_blocks(name) else ""
+        label if ledger.list_login_blocks(label) else ""
     )
 
 

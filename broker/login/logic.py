@@ -64,6 +64,18 @@ def is_person_label(label: str) -> bool:
     return has_form and re.fullmatch(NAME_PATTERN, label) is not None
 
 
+def make_block_label(name: str) -> str:
+    """Return the label under which a name is blocked before anyone has signed in with it.
+
+    An address that cannot be a label gets a similar one, with a hash that keeps it distinct.
+    """
+    local, _, domain = name.rpartition("@")
+    if is_person_label(name) or not local or not domain:
+        return name
+    local, domain = (re.sub(r"[^a-z0-9.-]", "_", part)[:22] for part in (local, domain))
+    return f"_{local}@{domain}_{hashlib.sha256(name.encode()).hexdigest()[:16]}"
+
+
 def map_roles(config: LoginConfig, claims: VerifiedClaims) -> tuple[str, ...]:
     """Return the person's roles, or raise `ForbiddenError` with the reason why there are none."""
     email = get_verified_email(claims)

@@ -130,7 +130,7 @@ def choose_ssh_serial(ledger: Ledger, label: str, now: int, random_byte: int) ->
 
 
 def _require_unblocked(ledger: Ledger, person_id: str, *names: str) -> None:
-    for name in filter(logic.is_person_label, dict.fromkeys(names)):
+    for name in filter(logic.is_person_label, map(logic.make_block_label, dict.fromkeys(names))):
         for block in ledger.list_login_blocks(name, person_id):
             if not block.lifted:
                 raise ForbiddenError(

@@ -250,3 +250,13 @@ def test_list_shows_only_access_that_hosts_report(atlas: InProcessNode) -> None:
         (ALICE, "signed-in", ("admins",)),
         ("rescue", "key", ("admins",)),
     ]
+
+
+def test_address_that_cannot_be_a_label_is_blocked_in_advance(atlas: InProcessNode) -> None:
+    assert block(atlas, "D'Arcy@example.org", force=True).changed
+    assert not block(atlas, "d'arcy@example.org").changed
+    with pytest.raises(ForbiddenError, match="blocked"):
+        sign_in(atlas, "d'arcy@example.org")
+    sign_in(atlas, "d+arcy@example.org")
+    unblock(atlas, "d'arcy@example.org")
+    sign_in(atlas, "d'arcy@example.org")
