@@ -72,7 +72,14 @@ class RemoteWorkerListener(Protocol):
     def handle_auth_requests(self, ready: Container[object]) -> None:
         """Answer pending authentication requests, within the limits of one batch."""
 
-    def receive(self, ready: Container[object]) -> IncomingMessage | None:
+    @property
+    def has_backlog(self) -> bool:
+        """Whether messages are waiting that a poll would not report."""
+
+    def fill_backlog(self, ready: Container[object]) -> None:
+        """Read the messages that have arrived."""
+
+    def receive(self) -> IncomingMessage | None:
         """Return the next message, or None if there is none."""
 
 
@@ -202,7 +209,9 @@ class BrokerLoop:
         self._watched = current
 
     def _compute_poll_timeout_ms(self) -> int:
-        return 0 if any(self._postponed.values()) else max(0, self._next_tick_ms - boottime_ms())
+        if any(self._postponed.values()) or (self._remote is not None and self._remote.has_backlog):
+            return 0
+        return max(0, self._next_tick_ms - boottime_ms())
 
     def _dispatch_local_socket_messages(
         self,
@@ -230,9 +239,10 @@ class BrokerLoop:
         outgoing: list[OutgoingReply],
     ) -> None:
         remote.handle_auth_requests(ready)
+        remote.fill_backlog(ready)
         until_ms = boottime_ms() + REMOTE_BATCH_MS_MAX
         for _ in range(REMOTE_BATCH_SIZE_MAX):
-            incoming = remote.receive(ready)
+            incoming = remote.receive()
             if incoming is None:
                 return
             self._dispatch_message(batch, incoming, outgoing)

@@ -1,12 +1,13 @@
 """The broker's CURVE listener for remote renewal workers, with ZAP handled in the main loop.
 
 It is isolated from the local sockets: it has its own context and I/O thread and is read last. If it
-cannot open (port in use, damaged key), local requests are unaffected. A connection flood closes
-this port temporarily instead of crashing the broker.
+cannot open (port in use, damaged key), local requests are unaffected. A flood of connections or
+requests closes this port temporarily instead of crashing the broker.
 """
 
 import contextlib
 import ipaddress
+from collections import deque
 from collections.abc import Container, Iterator
 from typing import Any
 
@@ -35,11 +36,14 @@ from broker.units import Millis
 PlainSocket = zmq.Socket[bytes]
 OPEN_EVERY_MS = 1_000
 FLOOD_BACKOFF_MS = 5_000
-"""How long the port stays closed after a connection flood; exceeds the handshake timeout."""
+"""How long the port stays closed after a flood; exceeds the handshake timeout."""
 ZAP_REQUESTS_MAX = 32
 DENIAL_LOG_INTERVAL_MS = 10_000
 CONNECTIONS_MAX = 512
 """Limit on open connections, authenticated or not. libzmq aborts when descriptors run out."""
+BACKLOG_MAX = 4 * CONNECTIONS_MAX
+"""Limit on requests that wait for the broker. A worker waits for replies, so it has only a few."""
+BACKLOG_BYTES_MAX = 16 * 1024 * 1024
 MONITOR_EVENTS_MAX = 1_000
 ALL_INTERFACES = "0.0.0.0"  # noqa: S104 (an empty host means all interfaces)
 USER_ID = "User-Id"
@@ -74,6 +78,12 @@ class RemoteWorkerListener:
         self._open_at = Millis(0)
         self._check_grants_at = Millis(0)
         self._connections = 0
+        self._backlog: deque[IncomingMessage] = deque()
+        self._backlog_bytes = 0
+
+    @property
+    def has_backlog(self) -> bool:
+        return bool(self._backlog)
 
     @property
     def sockets(self) -> tuple[PlainSocket, ...]:
@@ -113,20 +123,35 @@ class RemoteWorkerListener:
                     [envelope, b"", *self._handle_zap_request(frames)], zmq.NOBLOCK
                 )
 
-    def receive(self, ready: Container[object]) -> IncomingMessage | None:
-        """Return the next message with its authenticated key, or None if none is pending."""
+    def fill_backlog(self, ready: Container[object]) -> None:
+        """Empty libzmq's queue, which has no limit, and close the port if too much is waiting."""
         router = self._router
         while router is not None and router in ready:
             try:
                 route, *frames = router.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
-                return None
+                return
             try:
                 key: Any = (frames[-1] if frames else route).get(USER_ID)
             except zmq.ZMQError:
                 continue  # no authenticated key: drop it, although ZAP should prevent this
-            return IncomingMessage(router, route.bytes, [frame.bytes for frame in frames], str(key))
-        return None
+            body = [frame.bytes for frame in frames]
+            self._backlog.append(IncomingMessage(router, route.bytes, body, str(key)))
+            self._backlog_bytes += sum(map(len, body))
+            if len(self._backlog) > BACKLOG_MAX or self._backlog_bytes > BACKLOG_BYTES_MAX:
+                self._close_after_flood(
+                    f"too many waiting requests, the last from worker key {str(key)[:16]}",
+                    "stop that worker or revoke its key: certmesh worker list",
+                )
+                return
+
+    def receive(self) -> IncomingMessage | None:
+        """Return the next message with its authenticated key, or None if none is pending."""
+        if not self._backlog:
+            return None
+        message = self._backlog.popleft()
+        self._backlog_bytes -= sum(map(len, message.frames))
+        return message
 
     def close(self) -> None:
         """Close all sockets and the ZeroMQ context."""
@@ -167,6 +192,8 @@ class RemoteWorkerListener:
         if self._router is not None and self._monitor is not None:
             _close_sockets(self._router, self._monitor)
         self._router = self._monitor = None
+        self._backlog.clear()
+        self._backlog_bytes = 0
         self.listener_state.listen, self.listener_state.port = "", 0
 
     def _enforce_connection_limit(self) -> None:
@@ -180,11 +207,16 @@ class RemoteWorkerListener:
                 break
             self._connections += 1 if event == _ACCEPTED else -1
         if self._connections > CONNECTIONS_MAX:
-            self._close_port()
-            self._open_at = Millis(boottime_ms() + FLOOD_BACKOFF_MS)
-            self.listener_state.error = f"more than {CONNECTIONS_MAX} concurrent connections"
-            hint = "check which hosts connect to this port, and restrict it with a firewall"
-            log(EventName.LISTENER_DELAYED, reason=self.listener_state.error, hint=hint)
+            self._close_after_flood(
+                f"more than {CONNECTIONS_MAX} concurrent connections",
+                "check which hosts connect to this port, and restrict it with a firewall",
+            )
+
+    def _close_after_flood(self, reason: str, hint: str) -> None:
+        self._close_port()
+        self._open_at = Millis(boottime_ms() + FLOOD_BACKOFF_MS)
+        self.listener_state.error = reason
+        log(EventName.LISTENER_DELAYED, reason=reason, hint=hint)
 
     def _handle_zap_request(self, frames: list[bytes]) -> list[bytes]:
         try:

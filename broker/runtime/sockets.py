@@ -15,8 +15,9 @@ TCP connections between the broker and remote renewal workers differ in three wa
   peers.
 - The kernel detects a dead link, with TCP keepalive and a retransmission timeout. The broker times
   out first (`REMOTE_TTL_MS` < `REMOTE_TIMEOUT_MS`), so the identity is free when the worker
-  reconnects. ZMTP heartbeats must stay off at both ends: libzmq 4.3.5 aborts the process if it
-  sends a PING or PONG on a connection that was reset while its receive queue was full.
+  reconnects. ZMTP heartbeats stay off: libzmq 4.3.5 aborts the process if it sends a PING or
+  PONG on a connection that was reset while its receive queue was full. It always answers a peer's
+  PING, so the broker's queue has no high-water mark; `broker.processes.remote_socket` limits it.
 - Reconnects are slower, and the frame size limit is lower.
 """
 
@@ -150,7 +151,7 @@ def create_router_for_remote_workers(
     socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
     socket.setsockopt(zmq.ROUTER_HANDOVER, 0)
     socket.setsockopt(zmq.MAXMSGSIZE, REMOTE_FRAME_BYTES_MAX)
-    socket.setsockopt(zmq.RCVHWM, REMOTE_QUEUED_MAX)
+    socket.setsockopt(zmq.RCVHWM, 0)
     socket.setsockopt(zmq.SNDHWM, REMOTE_QUEUED_MAX)
     socket.setsockopt(zmq.BACKLOG, BACKLOG)
     socket.setsockopt(zmq.CURVE_SERVER, 1)

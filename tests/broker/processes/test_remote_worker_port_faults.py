@@ -260,6 +260,24 @@ def test_remote_request_flood_does_not_starve_local_clients(
                 assert local.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS).host == "atlas"
 
 
+@pytest.mark.parametrize("limit", ["BACKLOG_MAX", "BACKLOG_BYTES_MAX"])
+def test_excess_backlog_closes_the_port_for_a_while(
+    broker: ThreadedBroker, context: ZmqContext, caplog: pytest.LogCaptureFixture, limit: str
+) -> None:
+    caplog.set_level("INFO", "certmesh")
+    pair = broker.authorize_worker_key()
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        connect_curve_dealer_socket(broker, context, pair, b"flood") as dealer,
+    ):
+        patch.setattr(f"broker.processes.remote_socket.{limit}", 0)
+        patch.setattr("broker.processes.remote_socket.FLOOD_BACKOFF_MS", 200)
+        send_request(dealer, GetNode())
+        eventually(lambda: get_logged_event_fields(caplog, EventName.LISTENER_DELAYED))
+    with broker.create_remote_worker_client(pair) as client:
+        client.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
+
+
 class TCPProxy:
     """A TCP proxy that can silently drop the traffic of its open connections."""
 
@@ -335,7 +353,10 @@ class FloodedRemotePort:
     def handle_auth_requests(self, ready: object) -> None:
         """Ignore authentication requests."""
 
-    def receive(self, _ready: object) -> IncomingMessage:
+    def fill_backlog(self, ready: object) -> None:
+        """Read nothing."""
+
+    def receive(self) -> IncomingMessage:
         """Return another `LeaseWork` request and count it."""
         self.taken += 1
         frames = encode(RequestEnvelope(bytes(16), 5000, LeaseWork()))

@@ -7,6 +7,7 @@ import pytest
 
 # This runs in a child process, because a failed assertion in libzmq would end pytest.
 RESET_WITH_FULL_QUEUE = """
+import time
 import zmq
 from broker.processes.logic import remote
 from broker.runtime import sockets
@@ -16,6 +17,8 @@ context, pair = zmq.Context(), generate_key_pair()
 zap = sockets.bind_zap_router(context)
 broker = sockets.create_router_for_remote_workers(context, pair, remote.DOMAIN)
 worker = sockets.create_remote_dealer(context, pair, pair.public, b"w")
+worker.setsockopt(zmq.HEARTBEAT_IVL, 1)  # release 0.3.0 sends PINGs, although less often
+worker.setsockopt(zmq.HEARTBEAT_TIMEOUT, 60_000)
 sockets.connect_tcp(worker, "127.0.0.1", sockets.bind_tcp(broker, "127.0.0.1", 0))
 route, _, *frames = zap.recv_multipart()
 reply = remote.build_zap_reply(remote.parse_zap_request(frames), granted=True)
@@ -25,12 +28,19 @@ broker.recv_multipart()
 
 for _ in range(3 * sockets.REMOTE_QUEUED_MAX):
     worker.send(b"unread")
+    time.sleep(0.001)  # puts PINGs between the requests
+# Reading some makes libzmq buffer more of the stream, with its PINGs, and stop again.
+for _ in range(sockets.REMOTE_QUEUED_MAX // 2):
+    broker.recv_multipart()
+time.sleep(0.1)
 worker.close(linger=1000)
 broker.send_multipart([b"w", b"writing to a closed connection resets it"])
 # Leave the queue full for as long as any of the connection's timers can run.
 closed = sockets.open_socket_event_monitor(context, broker, zmq.Event.DISCONNECTED)
 closed.poll(sockets.REMOTE_TTL_MS)
 assert broker.recv_multipart()[-1] == b"unread"
+while broker.poll(200):
+    broker.recv_multipart()
 broker.disable_monitor()
 context.destroy(linger=0)
 """
