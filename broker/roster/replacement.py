@@ -17,6 +17,7 @@ from broker.node.state import NodeState
 from broker.policy.names import make_host_domain_name
 from broker.policy.rules import build_policy_allowed_host_sans
 from broker.wire.deployments import CHECK_SITES_MAX, DeploymentReport
+from broker.wire.facts import StandbyRemoved
 from broker.wire.hostname import is_ip_address
 from broker.wire.replacement import ReplacementStep, ServiceSteps
 
@@ -44,6 +45,15 @@ def _iter_steps(node: NodeState, mesh: MeshRow, member: MemberRow) -> Iterator[R
     yield from _iter_feature_steps(node, member)
     for steps in iter_services(node.ledger, node.deployments, mesh, member):
         yield from (steps.grant, steps.deploy)
+    if member.role != "member" or _is_removed_standby(node.ledger, member):
+        note = "only if it should hold the CA key again"
+        yield _on_key_holder("standby", "nominate", member.host, note=note)
+
+
+def _is_removed_standby(ledger: Ledger, member: MemberRow) -> bool:
+    """A lost key holder must be removed as a standby before its name can rejoin."""
+    sequence, is_merged = ledger.get_role_assignment_sequence(member.member_id)
+    return not is_merged and isinstance(ledger.get_history_record(sequence).fact, StandbyRemoved)
 
 
 def iter_services(

@@ -64,6 +64,7 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
             for part in advice.split("on the new machine")
         )
         listed = run("birch", "member show atlas --json").body["replacement"]
+        assert "standby nominate atlas" in here[-1]
         assert len(listed) == len(here + there)
         mesh.join("atlas", 9, rejoin=True)
         mesh.nominate_standby("atlas")
