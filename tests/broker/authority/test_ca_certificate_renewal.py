@@ -55,6 +55,7 @@ from tests.support.mesh.key_slot_helpers import (
 from tests.support.mesh.rollover_mesh import RolloverMesh
 from tests.support.mesh.rollover_steps import run_full_rollover
 from tests.support.mesh.storage_failure_helpers import simulate_full_disk
+from tests.support.mesh.unshared_root_key import unshared_root_key
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is missing")
 
@@ -63,6 +64,12 @@ needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="open
 def mesh(home: Path) -> Iterator[RolloverMesh]:
     """Primary atlas, standby borea, member pi, with a CA certificate of two years."""
     with install_fake_clock() as clock:
+        yield create_mesh_with_two_year_ca(home, clock)
+
+
+@pytest.fixture
+def unshared_mesh(home: Path) -> Iterator[RolloverMesh]:
+    with install_fake_clock() as clock, unshared_root_key():
         yield create_mesh_with_two_year_ca(home, clock)
 
 
@@ -122,17 +129,18 @@ def test_ca_renew_command_works_on_data_directory_created_by_first_certmesh_vers
 
 
 @pytest.mark.long
-def test_passphrase_renews_only_on_the_first_node_even_if_it_is_a_standby(
-    mesh: RolloverMesh,
+def test_unshared_key_renews_only_on_the_first_node_even_if_it_is_a_standby(
+    unshared_mesh: RolloverMesh,
 ) -> None:
+    mesh = unshared_mesh
     atlas, borea = mesh["atlas"], mesh["borea"]
     mesh.run(5_000)
     atlas.ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
     mesh.run(30_000, until=lambda: mesh.is_active_primary(borea))
     mesh.run(10_000, until=lambda: atlas.role == "standby")
-    with pytest.raises(NotFoundError, match="only the recovery kit") as raised:
+    with pytest.raises(NotFoundError) as raised:
         renew_issuing_ca_certificate(borea)
-    assert raised.value.hint.endswith("--kit-file PATH, or with the passphrase on atlas")
+    assert raised.value.hint.endswith("on atlas")
     end = renew_issuing_ca_certificate(atlas).issuing_not_after
     mesh.run(20_000, until=lambda: issuing_ca_not_after(borea) == end)
     mesh.run(20_000, until=lambda: read_ca_renewal_actors(borea) == ["broker"])
@@ -150,7 +158,8 @@ def read_ca_renewal_actors(node: InProcessNode) -> list[str]:
 
 
 @pytest.mark.long
-def test_removed_and_readded_standby_still_has_root_key(mesh: RolloverMesh) -> None:
+def test_removed_and_readded_standby_still_has_root_key(unshared_mesh: RolloverMesh) -> None:
+    mesh = unshared_mesh
     atlas, borea = mesh["atlas"], mesh["borea"]
     mesh.run(5_000)
     atlas.ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)

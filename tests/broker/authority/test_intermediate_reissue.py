@@ -146,9 +146,10 @@ def test_reissue_on_standby_holding_the_root_key_also_adds_the_domain_to_the_pol
     switch_over_to_borea(mesh)
     with pytest.raises(NotFoundError) as elsewhere:
         reissue_intermediate(borea, domains=("lan",))
-    assert "on atlas" in elsewhere.value.hint
+    assert "--kit-file" in elsewhere.value.hint
 
-    reissue_intermediate(atlas, domains=("lan",), crl_url=CRL_URL)
+    kit = atlas.broker.creation.recovery
+    reissue_intermediate(atlas, "", kit=kit, domains=("lan",), crl_url=CRL_URL)
 
     mesh.run(20_000, until=lambda: "lan" in list_permitted(borea))
     leaf = issue_server_certificate(borea, "web", "web.lan").leaf
@@ -157,7 +158,7 @@ def test_reissue_on_standby_holding_the_root_key_also_adds_the_domain_to_the_pol
     borea.ask(Service.CONSOLE, SetPolicy(patch, "ann"), PolicyView)
     mesh.run(5_000)
     with pytest.raises(ConflictError) as policy_only:
-        reissue_intermediate(atlas, domains=("lan", "corp"))
+        reissue_intermediate(atlas, "", kit=kit, domains=("lan", "corp"))
     assert policy_only.value.hint.endswith("primary: certmesh ca reissue --domain lan")
 
 

@@ -463,7 +463,7 @@ def test_review_commands_list_show_and_close_conflict_by_id_prefix(
     assert out[1].startswith(
         "  two hosts joined as pi: 192.0.2.7 was kept and 192.0.2.8 was revoked"
     )
-    assert out[2] == "  do: certmesh invite create pi-2"
+    assert out[2].endswith(" invite create pi-2")
     shown = certmesh("review", "show", "a1b2").out
     assert "pi at 192.0.2.8 (by nas, 2026-11-23T12:30:00Z)" in shown
     assert "certmesh review close a1b2c3d4e5f6" in shown

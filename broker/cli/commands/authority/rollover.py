@@ -110,7 +110,7 @@ def _ask_for_kit(ctx: CLIContext, *, may_prompt: bool) -> str:
     if ctx.create_api_client().call(GetRollover()).phase != "none":
         return ""
     if may_prompt:
-        question = "Recovery secret (from the kit; leave empty to skip cross-signing)"
+        question = "Recovery kit (its secret; leave empty to skip cross-signing)"
         if kit := click.prompt(question, "", hide_input=True, show_default=False, err=True):
             return str(kit)
     ctx.screen.print_note(
