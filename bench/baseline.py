@@ -9,11 +9,11 @@ import venv
 from collections.abc import Iterator
 from pathlib import Path
 
-COMMIT, LAST_RELEASE = "72c9a09", "5d16d45"
+LAST_RELEASE = "5d16d45"
 
 
 @contextlib.contextmanager
-def install(commit: str = COMMIT) -> Iterator[str]:
+def install(commit: str = LAST_RELEASE) -> Iterator[str]:
     """Yield a Python that runs the baseline release with this environment's libraries.
 
     PYTHONPATH would not do, because it stops supervisord from forking its programs.
@@ -27,7 +27,9 @@ def install(commit: str = COMMIT) -> Iterator[str]:
         raise RuntimeError(f"this checkout lacks commit {commit}")
     with tempfile.TemporaryDirectory() as directory:
         subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-        compileall.compile_dir(directory, quiet=1)
+        # A node that compiles its modules needs more memory, so neither release may have to.
+        for source in (directory, "broker", "workers"):
+            compileall.compile_dir(source, quiet=1)
         environment = Path(directory, "venv")
         venv.create(environment, symlinks=True)
         (packages,) = environment.glob("lib/*/site-packages")

@@ -12,6 +12,7 @@ from bench.report import BenchmarkResult, summarize_samples
 
 ROUNDS = 11
 ROWS = 500
+BASELINE = "72c9a09"
 COMMAND = ("-P", "-c", "from broker.cli.__main__ import main; main()")
 """What the installed `certmesh` script does."""
 
@@ -34,7 +35,7 @@ def measure_command_cost() -> list[BenchmarkResult]:
 
 
 def _measure_long_status() -> list[BenchmarkResult]:
-    with baseline.install() as earlier, running_single_node_mesh() as node:
+    with baseline.install(BASELINE) as earlier, running_single_node_mesh() as node:
         node.enroll_stand_in_members(ROWS - 1)
         args = ("--home", str(node.paths.home), "status")
         pairs = [
@@ -42,7 +43,7 @@ def _measure_long_status() -> list[BenchmarkResult]:
         ]
     ratios = [now / before for now, before in pairs]
     return [
-        _summarize("status_500_vs_baseline", ratios, 0.35, f"CPU time against `{baseline.COMMIT}`"),
+        _summarize("status_500_vs_baseline", ratios, 0.35, f"CPU time against `{BASELINE}`"),
         summarize_samples(
             "status_500_cpu_ms", [now for now, _ in pairs], unit="ms", better="lower"
         ),

@@ -129,7 +129,7 @@ def measure_fleet() -> list[BenchmarkResult]:
 def compare_with_last_release() -> list[BenchmarkResult]:
     """Run two such meshes at the same time, and compare the CPU time of their primaries."""
     with (
-        baseline.install(baseline.LAST_RELEASE) as python,
+        baseline.install() as python,
         running_primary_and_member() as current,
         running_primary_and_member(python=python, network="127.0.1") as earlier,
     ):

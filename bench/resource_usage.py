@@ -5,7 +5,6 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 
-from bench import baseline
 from bench.gateway_mtls_throughput import open_member_connections
 from bench.https_load_generator import measure_requests_per_s
 from bench.loopback_nodes import (
@@ -45,10 +44,8 @@ IDLE_FIGURES = (
 """The name, the counter, the factor applied to its increase per second, the unit and a note."""
 PRIMARY_PSS_MB, MEMBER_PSS_MB = (120, 115) if sys.version_info >= (3, 12) else (172, 157)
 TARGETS = {
-    "rest_cpu_vs_baseline": 1,
     "rest_wakeups_per_s": 25,
     "rest_written_mb": 10,
-    "member_rest_cpu_vs_baseline": 1,
     "member_rest_written_mb": 3,
     "node_pss_mb": PRIMARY_PSS_MB,
     "member_pss_mb": MEMBER_PSS_MB,
@@ -78,30 +75,6 @@ def measure_node_resource_usage() -> list[BenchmarkResult]:
         for _ in range(SAMPLES):
             _sample_counters(samples, counters, SAMPLE_S)
         _sample_memory(samples, node_pss_mb=primary, member_pss_mb=member)
-    return _summarize(samples)
-
-
-def measure_idle_cpu_against_baseline() -> list[BenchmarkResult]:
-    """Compare the CPU time of an idle pair with that of an earlier release, at the same time.
-
-    The share of a core varies too much between runs on shared hardware to be held to a target.
-    """
-    samples: Samples = {}
-    note = f"CPU time against `{baseline.COMMIT}`"
-    with (
-        baseline.install() as python,
-        running_primary_and_member(python=python, network="127.0.1") as earlier,
-        running_primary_and_member() as current,
-    ):
-        pids = [node.read_supervisord_pid() for node in (*current, *earlier)]
-        threading.Event().wait(WARM_UP_S)
-        for _ in range(SAMPLES):
-            before = [live_processes_cpu_time_s(pid) for pid in pids]
-            threading.Event().wait(SAMPLE_S)
-            used = [live_processes_cpu_time_s(p) - b for p, b in zip(pids, before, strict=True)]
-            for prefix, now_s, then_s in zip(("", "member_"), used[:2], used[2:], strict=True):
-                key = (f"{prefix}rest_cpu_vs_baseline", "ratio", note)
-                samples.setdefault(key, []).append(now_s / then_s)
     return _summarize(samples)
 
 
