@@ -168,7 +168,7 @@ class RunbookRunner:
     def close(self) -> None:
         """Stop all nodes and delete their files."""
         node_logs.save(self.directory)
-        for home in sorted(self.homes | {self.directory / "atlas" / "node.old"}):
+        for home in sorted(self.homes):
             if (home / "certmesh.toml").exists():
                 argv = [sys.executable, "-m", "broker.cli", "--home", str(home), "down"]
                 subprocess.run(argv, capture_output=True, check=False, timeout=60)

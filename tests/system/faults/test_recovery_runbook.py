@@ -95,11 +95,13 @@ def test_failed_primary_is_replaced_after_failover(runbook_runner: RunbookRunner
     assert "standby" in runbook_runner.run("birch", "certmesh", "standby", "list")
 
 
-def test_restore_with_the_recovery_kit_resets_the_passphrase(runbook_runner: RunbookRunner) -> None:
+def test_recovery_kit_resets_the_passphrase(runbook_runner: RunbookRunner) -> None:
     runbook_runner.create_mesh()
     (runbook_runner.directory / "safe" / "new").write_text("correct horse battery staple\n")
     (runbook_runner.directory / "safe" / "new").chmod(0o600)
     runbook_runner.run_scenario("passphrase")
+    runbook_runner.run("atlas", "certmesh", "ca", "lock")
+    runbook_runner.run("atlas", "certmesh", "ca", "unlock", "--passphrase-file", "safe/new")
 
 
 def test_member_rejoins_after_disk_loss_and_can_be_revoked(runbook_runner: RunbookRunner) -> None:
