@@ -15,7 +15,12 @@ from broker.health.verdict import Verdict
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
 from broker.notifications import deduplication, outbox
-from broker.notifications.logic.alerts import ALERTS_PER_EVENT_MAX, DETAIL_LENGTH_MAX, sanitize_line
+from broker.notifications.logic.alerts import (
+    ALERTS_PER_EVENT_MAX,
+    DETAIL_LENGTH_MAX,
+    SSH_RECOVERY_STEP,
+    sanitize_line,
+)
 from broker.notifications.state import NotificationState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -153,12 +158,13 @@ def _recover(
     if is_failing or not was_sent or not outbox.is_event_enabled(notifications, event):
         return
     detail = f"{RESOLVED} {', '.join(row.event for row in rows)}"
+    step = SSH_RECOVERY_STEP if {row.event for row in rows} == {"ssh.failing"} else 0
     if event == "redundancy.restored":
         host, detail = roles.find_ready_standby(notifications.health, at), ""
     elif about.startswith(DEVICE_PREFIX):
         detail = "it serves its current certificate"
     _write(
-        batch, Ledger.save_alert, AlertRow(event, about, host, at.now, 0, "", detail, told=False)
+        batch, Ledger.save_alert, AlertRow(event, about, host, at.now, step, "", detail, told=False)
     )
 
 

@@ -262,7 +262,7 @@ def get_alert_text(alert: alerts.Alert) -> AlertText:
         hint = text.hint and "on {host}: certmesh cert list"
         one, several = SERVICE_SUMMARIES[alert.event]
         return replace(text, summary=several if "," in alert.about else one, hint=hint)
-    if alert.event == "renewal.recovered" and alert.detail == "resolved: ssh.failing":
+    if alert.event == "renewal.recovered" and alert.step == alerts.SSH_RECOVERY_STEP:
         return replace(TEXTS[alert.event], summary="SSH on {host} has recovered")
     if alert.event == "served.mismatch" and alert.about.startswith(DEVICE_PREFIX):
         return GUEST_MISMATCH
