@@ -7,12 +7,11 @@ obtain and renew its certificates, and revoking the owner revokes the service.
 from msgspec.structs import replace
 
 from broker import errors
-from broker.authority import guest_text
+from broker.authority import guest_text, issuance_quota
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.core.logic.write_limits import RateQuota
 from broker.guests import grants
 from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
@@ -22,7 +21,6 @@ from broker.node import service_lifetimes
 from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
-from broker.policy.renewal_schedule import compute_min_interval_ms
 from broker.wire.facts import GuestRevoked
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
@@ -35,12 +33,6 @@ from broker.wire.guests import (
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer
-
-ISSUANCE_QUOTA = RateQuota(8, 600_000)
-"""Issuance quota per service, which refills faster for a short lifetime, as a host's does.
-
-Retries after a failed hook reuse the certificate on disk. A revoked one is always replaced.
-"""
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -117,17 +109,9 @@ def sign_service_csr(
     ):
         raise errors.RenewalNotDueError(f"{guest.label} already has all its names", already=True)
     lifetime_s = service_lifetimes.get_lifetime_s(guests.ledger, guest)
-    every_ms = compute_min_interval_ms(ISSUANCE_QUOTA.every_ms, lifetime_s)
-    newest = guests.ledger.guest_certificates(guest.guest_id, 1)
-    is_revoked = any(row.state == "revoked" for row in newest)
-    if not is_revoked and not guests.core.write_limiter.try_acquire(
-        ("service", guest.guest_id), caller.now_ms, RateQuota(ISSUANCE_QUOTA.burst, every_ms)
-    ):
-        raise errors.ThrottledError(
-            f"rate limit exceeded: {guest.label} was issued {ISSUANCE_QUOTA.burst} certificates "
-            "in a short time",
-            retry_after_ms=every_ms,
-        )
+    if not any(r.state == "revoked" for r in guests.ledger.guest_certificates(guest.guest_id, 1)):
+        limiter = guests.core.write_limiter
+        issuance_quota.take(limiter, guest.guest_id, guest.label, lifetime_s, caller.now_ms)
     order = GuestCertificateParams(
         parse_csr(request.csr), guest.names, "member", dns_common_name=request.dns_common_name
     )

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+from broker.authority import issuance_quota
 from broker.authority.issue import get_dns_name_shared_by_ca_nodes
 from broker.certfiles.ssh import SSHPublicKey, parse_public_key
 from broker.certfiles.ssh_proof import format_subject, verify_proof
@@ -24,9 +25,10 @@ from broker.wire.ids import Service
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate
 
 LIFETIME_S_MIN = 7 * 86_400
+"""Hosts check only hourly, and an operator needs SSH to repair the CA during an outage."""
 RENEW_AT_FRACTION = 2 / 3
 UNEXPIRED_MAX = 32
-"""Limit on a member's unexpired certificates, so that it cannot flood the journal or the KRLs."""
+"""A member's share of the KRLs. Within the rate limit, it could still add thousands of serials."""
 PROVEN_KEYS_MAX = 32
 """Limit on the keys that are revoked along with a member, for the same reason."""
 NEW_KEYS_HINT = (
@@ -43,6 +45,7 @@ def certify_ssh_host(
     Raises:
         FileRejectedError: The key is malformed or weak.
         ConflictError: The key is revoked or belongs to another member.
+        ThrottledError: The member exceeded its issuance quota.
     """
     mesh = roster.node.require_active_primary_role()
     member = authorize_requesting_member(roster.node, batch, caller, request.peer)
@@ -76,8 +79,12 @@ def certify_ssh_host(
             f"{member.host} already has {UNEXPIRED_MAX} unexpired SSH host certificates",
             hint="keep its host keys across restarts, then have it rejoin the mesh",
         )
+    lifetime_s = max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN)
+    if not any(row.is_current and row.is_revoked for row in rows):
+        limiter, name = roster.core.write_limiter, f"sshd on {member.host}"
+        issuance_quota.take(limiter, member.member_id, name, lifetime_s, caller.now_ms)
     not_before = UnixSeconds(caller.now - BACKDATE_S)
-    not_after = UnixSeconds(caller.now + max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN))
+    not_after = UnixSeconds(caller.now + lifetime_s)
     fields = (authority.generate_serial(roster), principals, not_before, not_after)
     profile = SSHProfile("host", make_host_key_id(member.member_id), *fields)
     certificate = sign_ssh_certificate(issuer, key, profile)

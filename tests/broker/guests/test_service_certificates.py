@@ -4,6 +4,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import NameOID
 
+from broker.authority.issuance_quota import ISSUANCE_QUOTA
 from broker.errors import (
     ConflictError,
     MalformedMessageError,
@@ -12,7 +13,6 @@ from broker.errors import (
     RenewalNotDueError,
     ThrottledError,
 )
-from broker.guests.service_certs import ISSUANCE_QUOTA
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,

@@ -6,12 +6,14 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
+from broker.authority.issuance_quota import ISSUANCE_QUOTA
 from broker.certfiles.ssh import parse_certificate
 from broker.errors import (
     ConflictError,
     ForbiddenError,
     NameNotAllowedError,
     NotFoundError,
+    ThrottledError,
     WithheldError,
 )
 from broker.health import findings
@@ -115,9 +117,25 @@ def test_revoking_a_member_revokes_its_host_key_but_leaving_does_not(make_mesh: 
     assert parse_certificate(certify_own_keys(mesh, "birch", keys["birch"])).serial != left.serial
 
 
+def test_rate_limit_spares_the_current_certificate_and_a_revoked_one(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh()
+    for _ in range(ISSUANCE_QUOTA.burst - 1):
+        certify_host(mesh, "atlas", make_ssh_public_key())
+    serial = certify_host(mesh, "atlas", KEY).serial
+    with pytest.raises(ThrottledError):
+        certify_host(mesh, "atlas", make_ssh_public_key())
+    assert certify_host(mesh, "atlas", KEY).serial == serial
+    mesh["atlas"].ask(Service.CONSOLE, RevokeCertificate(serial), CertificateRevocation)
+    assert certify_host(mesh, "atlas", make_ssh_public_key()).serial != serial
+
+
+@pytest.mark.long
 def test_unexpired_ssh_host_certificates_per_member_are_limited(make_mesh: MakeMesh) -> None:
     mesh = make_mesh()
     for _ in range(UNEXPIRED_MAX):
+        mesh.clock.advance(ISSUANCE_QUOTA.every_ms)
+        mesh.run(5_000, until=lambda: mesh.is_active_primary(mesh["atlas"]))
+        mesh.run(500)
         certify_host(mesh, "atlas", make_ssh_public_key())
     with pytest.raises(ConflictError, match="unexpired"):
         certify_host(mesh, "atlas", KEY)
