@@ -9,6 +9,9 @@ import re
 import textwrap
 from typing import NamedTuple
 
+SYSTEM_HOME = "/var/lib/certmesh"
+"""The node that root reaches without --home."""
+
 COMMAND_NAMES = (
     "acme|approval|audit|backup|bugreport|ca|cert|completion|config|dashboard|doctor|down|drill|"
     "enrollment|events|guest|hook|init|invite|join|leave|ledger|login|logs|member|notify|open|"

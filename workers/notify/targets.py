@@ -3,11 +3,14 @@
 from collections.abc import Mapping
 from typing import Protocol
 
+import msgspec
 from msgspec.structs import replace
 
+from broker.display.hints import Shell
 from broker.runtime.paths import Paths
 from broker.settings.sections import NO_PROXY, NotifySettings, OutboundSettings
 from broker.wire.notifications import Notification
+from workers.notify import commands
 from workers.notify.mail import MailSender
 from workers.notify.webhook import HTTPSender
 from workers.shared.peers.abortable_sockets import OpenSockets
@@ -26,6 +29,16 @@ class Sender(Protocol):
         ...
 
 
+class _SenderForPeople(msgspec.Struct, frozen=True):
+    """Sends commands that can be pasted. A webhook, which a program reads, gets the plain ones."""
+
+    sender: Sender
+    shell: Shell
+
+    def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
+        return self.sender.deliver(commands.adapt(notice, self.shell), sockets)
+
+
 def build_senders(
     notify: NotifySettings,
     paths: Paths,
@@ -39,4 +52,6 @@ def build_senders(
         senders[name] = (
             MailSender(*common) if target.kind == "smtp" else HTTPSender(*common, outbound)
         )
+        if target.kind != "webhook":
+            senders[name] = _SenderForPeople(senders[name], commands.find_shell(paths.home))
     return senders

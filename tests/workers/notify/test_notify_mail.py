@@ -45,7 +45,7 @@ def test_plain_smtp_mail_has_subject_message_id_and_suggested_command(paths: Pat
     assert "Subject: [certmesh home] nas rolled its renewal back" in mail.text
     assert f"Message-ID: <{NOTICE.notice_id}@example.org>" in mail.text
     assert "Auto-Submitted: auto-generated" in mail.text
-    assert "on nas: certmesh hook log" in mail.text
+    assert "certmesh hook log" in mail.text
 
 
 def test_starttls_is_used_for_login_when_offered(

@@ -200,7 +200,9 @@ def test_ntfy_request_has_title_priority_tags_and_token(paths: Paths) -> None:
     assert request.headers["Title"] == f"[certmesh home] {NOTICE.summary}"
     assert (request.headers["Priority"], request.headers["Tags"]) == ("4", "warning")
     assert request.headers["Authorization"] == "Bearer tk_abc"
-    assert request.body.decode().splitlines()[:2] == [NOTICE.detail, f"What to do: {NOTICE.hint}"]
+    detail, action, *_ = request.body.decode().splitlines()
+    assert detail == NOTICE.detail
+    assert action.startswith("What to do: on nas: ")
 
 
 def test_control_characters_in_a_notification_cannot_inject_http_headers(paths: Paths) -> None:
