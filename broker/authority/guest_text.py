@@ -19,17 +19,17 @@ _COMMANDS: dict[Action, tuple[str, str]] = {
 
 
 def describe(ledger: Ledger, guest: GuestRow) -> str:
-    host = _get_host(ledger, guest)
+    host = get_host(ledger, guest)
     return f"service {guest.service} on {host}" if host else f"device {guest.label}"
 
 
 def format_command(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> str:
-    host, (for_service, for_device) = _get_host(ledger, guest), _COMMANDS[action]
+    host, (for_service, for_device) = get_host(ledger, guest), _COMMANDS[action]
     return "certmesh " + (for_service if host else for_device).format(
         service=guest.service, host=host, label=guest.label, name=shlex.quote(name)
     )
 
 
-def _get_host(ledger: Ledger, guest: GuestRow) -> str:
+def get_host(ledger: Ledger, guest: GuestRow) -> str:
     owner = ledger.member(guest.owner) if guest.owner else None
     return owner.host if owner else ""

@@ -16,7 +16,8 @@ from broker.wire.facts_failover import ROLLBACK_RULE
 ITEMS_LISTED_MAX = 12
 TEXT_LENGTH_MAX, SUMMARY_LENGTH_MAX = 600, 1_000
 _REPEAT_CHANGES = (
-    "repeat any other lost change; check: certmesh guest list, certmesh member list, "
+    "repeat any other lost change; check: certmesh cert list --services, "
+    "certmesh guest list, certmesh member list, "
     "certmesh standby list, certmesh ca slot list, certmesh ca policy show"
 )
 _REVOKE_UNLISTED = (

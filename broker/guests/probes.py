@@ -8,6 +8,7 @@ a different certificate, so a stable mesh writes nothing.
 
 from collections.abc import Iterator
 
+from broker.authority import guest_text
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -69,16 +70,16 @@ def change_guest_probes(
     if missing := sorted(remove - before):
         raise NotFoundError(
             f"{guest.label} has no probe target {missing[0]}",
-            hint=f"certmesh guest show {guest.label}",
+            hint=guest_text.format_command(guests.ledger, guest, "show"),
         )
     targets = (before - remove) | add
     if len(targets) > TARGETS_MAX:
         raise ConflictError(
-            f"a guest can have at most {TARGETS_MAX} probe targets",
+            f"{guest.label} can have at most {TARGETS_MAX} probe targets",
             hint=f"certmesh guest probe {guest.label} --remove TARGET",
         )
     if targets != before:
-        standby_levels.require_support(guests.node, "guest probes", SSH_LEVEL)
+        standby_levels.require_support(guests.node, "device probes", SSH_LEVEL)
         has_new_schemes = any(t.startswith(("smtp:", "imap:", "ldap:")) for t in targets)
         if has_new_schemes:
             standby_levels.require_support(guests.node, "STARTTLS probe targets")

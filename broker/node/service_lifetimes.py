@@ -13,9 +13,13 @@ from broker.wire.facts import GuestCreated, GuestNamesChanged
 def follows_policy(ledger: Ledger, guest: GuestRow) -> bool:
     records = ledger.list_name_and_account_change_records(guest.guest_id) if guest.owner else []
     for _, _, fact in reversed(records):
-        if isinstance(fact, GuestCreated | GuestNamesChanged) and fact.follows_policy is not None:
-            # An older primary may have changed the lifetime since, without saying so.
-            return fact.follows_policy and fact.lifetime_s == guest.lifetime_s
+        # A choice with another lifetime was overwritten, by a merge or by an older primary.
+        if (
+            isinstance(fact, GuestCreated | GuestNamesChanged)
+            and fact.follows_policy is not None
+            and fact.lifetime_s == guest.lifetime_s
+        ):
+            return fact.follows_policy
     return False
 
 

@@ -9,6 +9,7 @@ from broker.errors import NotFoundError
 from broker.failover import recovery_reviews, restored_services
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import ConflictReviewRow
+from broker.replication import service_reviews
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
 from broker.replication.state import ReplicationState
 from broker.units import UnixSeconds
@@ -53,6 +54,8 @@ def describe_merge_conflict_review(
         )
     elif row.rule == RESTORED_SERVICE_RULE:
         summary, actions = restored_services.describe(row)
+    elif text := service_reviews.describe(ledger, row, kept, lost):
+        summary, actions = text
     else:
         summary, actions = describe_conflict(row.rule, row.subject, kept, lost)
     texts = (row.review_id, row.rule, row.subject, row.kept, row.lost)

@@ -73,10 +73,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The certificate of guest {{ $labels.guest }} expires soon"
+          summary: "The certificate of {{ $labels.guest }} expires soon"
           description: >-
             It has not been replaced, or the old one is still in use. Run
-            `certmesh guest show {{ $labels.guest }}` on the primary.
+            `certmesh cert list --holder {{ $labels.guest }}` on the primary.
 
       - alert: CertmeshSSHCertificateExpiring
         # Less than 14 days and a fifth of the lifetime. A user certificate for up to a week is meant to expire.

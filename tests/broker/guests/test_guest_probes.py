@@ -367,7 +367,7 @@ def test_adding_a_guest_probe_is_rejected_while_a_standby_runs_an_older_release(
 ) -> None:
     mesh.levels["birch"] = GUESTS_LEVEL
     mesh.run(1_000)
-    with pytest.raises(ConflictError, match=r"birch .* guest probes"):
+    with pytest.raises(ConflictError, match=r"birch .* device probes"):
         Device(mesh)
 
 

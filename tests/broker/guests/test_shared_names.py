@@ -4,6 +4,7 @@ import pytest
 from cryptography import x509
 
 from broker.authority import shared_names
+from broker.authority.issuance_quota import ISSUANCE_QUOTA
 from broker.certfiles.x509_fields import get_sans
 from broker.errors import (
     ApprovalPendingError,
@@ -13,7 +14,8 @@ from broker.errors import (
     NotFoundError,
     ThrottledError,
 )
-from broker.guests.service_certs import ISSUANCE_QUOTA
+from broker.node import service_lifetimes
+from broker.replication.reviews import describe_merge_conflict_review
 from broker.wire import guests as wire
 from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, LockAuthority
@@ -189,6 +191,34 @@ def test_merge_keeps_shared_names_but_not_one_that_was_granted_twice(make_mesh):
     assert [len(birch.broker.ledger.list_guests_granted_name(n)) for n in (WEB, DOCS)] == [3, 1]
     for host in ("nas", "pi"):
         assert renew(mesh, host, label="app") == (f"app-{host}.home.arpa",)
+    ledger = birch.broker.ledger
+    (review,) = (describe_merge_conflict_review(ledger, row) for row in ledger.reviews(9))
+    loser = "pi" if ledger.find_active_guest_by_label("docs-nas") else "nas"
+    assert f"cert grant docs-{loser} --to {loser} --name" in review.todo[0]
+
+
+@pytest.mark.long
+def test_merge_that_overwrites_a_grant_keeps_the_winners_choice_of_lifetime(make_mesh):
+    mesh = make_mesh("birch", "nas", "pi")
+    mesh.nominate_standby("birch")
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    grant(atlas, "nas", WEB)
+    mesh.run(2_000)
+    for side in ("atlas", "pi"):
+        mesh.partition("birch", side)
+        mesh.partition("nas", side)
+    mesh.run(20_000, until=lambda: mesh.is_active_primary(birch))
+    mesh.run(3_000)
+    fixed = wire.AuthorizeServiceCertificate("web", (), None, "nas", lifetime_s=86_400)
+    atlas.ask(Service.CONSOLE, fixed, wire.GuestView)
+    for ca, name in ((atlas, DOCS), (birch, "wiki.home.arpa")):
+        ca.ask(Service.CONSOLE, wire.ChangeGuestNames("web", (name,)), wire.GuestView)
+    mesh.cuts.clear()
+    mesh.run(15_000)
+    ledger = birch.broker.ledger
+    assert service_lifetimes.follows_policy(ledger, ledger.find_active_guest_by_label("web"))
+    (review,) = (describe_merge_conflict_review(ledger, row) for row in ledger.reviews(9))
+    assert review.todo[0].endswith(f"cert grant web --to nas --name {DOCS}")
 
 
 @pytest.mark.long

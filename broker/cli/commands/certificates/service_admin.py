@@ -171,6 +171,11 @@ def grant(  # noqa: PLR0913 (one parameter per option)
     elif removed:
         raise _build_not_found_error(ctx, target)
     view = api.call(request)
+    if follow_policy and not view.follows_policy:
+        raise ConflictError(
+            f"{target} has a fixed lifetime, because the primary is too old for --follow-policy",
+            hint="upgrade the primary, and repeat this command",
+        )
     if ctx.json:
         ctx.screen.print_json("cert-grant", to_json_value(view) | {"changed": view != before})
         return
