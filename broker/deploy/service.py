@@ -14,6 +14,7 @@ from broker.errors import MalformedMessageError
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire.deployments import DeploymentReport
 from broker.wire.guests import GuestUse, KeyType
+from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Count, Host, Text
 from broker.wire.json_files import decode_json
 from broker.wire.replacement import ServiceSetup
@@ -143,6 +144,8 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         hint: The CA's advice, which also ends the report's detail in parentheses.
         is_refused: The CA has refused that request's names.
         refusal: Why the CA refused a `names_only` request, which is no fault of the service.
+        is_withdrawn: The CA refused a new service. It is neither maintained nor reported, and its
+            files remain only to tell the user why.
     """
 
     report: DeploymentReport
@@ -154,6 +157,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     hint: Text = ""
     is_refused: bool = False
     refusal: Text = ""
+    is_withdrawn: bool = False
 
 
 def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:
@@ -163,6 +167,13 @@ def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:
         return decode_json(raw, ServiceCertificateConfig)
     except (OSError, MalformedMessageError):
         return None
+
+
+def list_configs(directory: Path, *, withdrawn: bool = False) -> list[ServiceCertificateConfig]:
+    """Return the readable configurations of the services, or else of the withdrawn requests."""
+    labels = sorted(file.stem for file in directory.glob("*.json") if is_dns_name(file.stem))
+    chosen = (one for one in labels if read_status(directory, one).is_withdrawn == withdrawn)
+    return [config for label in chosen if (config := read_config(directory, label))]
 
 
 def read_status(directory: Path, label: str) -> ServiceStatus:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from broker.clock import boottime_ms
-from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, read_status
+from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
 from broker.errors import MalformedMessageError, MeshError
 from broker.host import service_files
 from broker.runtime import locks
@@ -55,7 +55,7 @@ class ServiceCertManager:
             paths, settings, waiter, meter, load_trusted_roots(membership), store
         )
         self._services: dict[str, tuple[int, service_renewal.ServiceRenewer | None]] = {}
-        self._reports: dict[str, tuple[int, DeploymentReport]] = {}
+        self._statuses: dict[str, tuple[int, ServiceStatus]] = {}
         self._watched = (
             *(paths.trust / name for name in service_files.TRUST_FILES),
             store.live_symlink_path,
@@ -86,7 +86,8 @@ class ServiceCertManager:
         # A timer member has no next iteration to leave work to.
         until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
         with locks.lock_directory(self._directory, blocking=False) as acquired:
-            services = list(filter(None, map(self._load_if_changed, labels if acquired else ())))
+            loaded = map(self._load_if_changed, labels if acquired else ())
+            services = [service for service in loaded if service and not service.is_withdrawn]
             if services and trust_stats != self._trust_stats:
                 self._trust_stats = trust_stats
                 _copy_ahead_for_shared_units(services)
@@ -99,14 +100,18 @@ class ServiceCertManager:
 
     def list_reports(self) -> tuple[DeploymentReport, ...]:
         """Return each service's state. Above the limit, those that need attention come first."""
-        known, self._reports = self._reports, {}
+        known, self._statuses = self._statuses, {}
         for label in self._list_labels():
             stamp = _get_change_stamp(f"{self._directory}/{label}/{STATUS_FILE}")
             if (entry := known.get(label)) is None or entry[0] != stamp:
-                entry = stamp, read_status(self._directory, label).report
-            self._reports[label] = entry
+                entry = stamp, read_status(self._directory, label)
+            self._statuses[label] = entry
         unsaved = {label: s.unsaved_report for label, (_, s) in self._services.items() if s}
-        reports = [unsaved.get(label) or report for label, (_, report) in self._reports.items()]
+        reports = [
+            unsaved.get(label) or status.report
+            for label, (_, status) in self._statuses.items()
+            if not status.is_withdrawn
+        ]
         if len(reports) > DEPLOYMENTS_MAX:
             reports.sort(key=lambda report: judge_report(report) not in PROBLEM_STATES)
         return tuple(reports[:DEPLOYMENTS_MAX])

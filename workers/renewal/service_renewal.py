@@ -131,6 +131,7 @@ class ServiceRenewer:
     Attributes:
         handled_ms: When this service last had work to do.
         units: The systemd units that it reloads.
+        is_withdrawn: See `ServiceStatus`.
         unsaved_report: The current report, if it could not be written to the status file.
     """
 
@@ -173,6 +174,7 @@ class ServiceRenewer:
         deploys = is_requested and (config.renew or not config.names_only)
         self._pending = kind if deploys else _Request.NONE
         self._refusal = "" if is_requested else self._status.refusal
+        self.is_withdrawn = self._status.is_withdrawn and not is_requested
         self._wants_names = bool(config.names) and (is_requested or self._status.wants_names)
         self._names_error: errors.MeshError | None = None
         self._approval_polls = 0
@@ -299,7 +301,9 @@ class ServiceRenewer:
         elif state is _State.DUE:
             try:
                 issued = self._request(issue)
-            except errors.MeshError:
+            except errors.MeshError as error:
+                if isinstance(error, errors.ApprovalDeniedError):  # of a client's default name
+                    self._withdraw_if_new()
                 # The rest of a new configuration applies even if the CA is unreachable.
                 if request is _Request.ADD and newest is not None:
                     deployer.redeploy(newest)
@@ -354,10 +358,17 @@ class ServiceRenewer:
                 self._refusal = format_error_with_hint(error)[: logic.DETAIL_LENGTH_MAX]
             elif newest is None or not set(names) <= set(newest.sans):
                 self._names_error = error
+                if isinstance(error, errors.ApprovalDeniedError | errors.NameNotAllowedError):
+                    self._withdraw_if_new()
                 if not isinstance(error, (*REFUSALS, errors.NotFoundError)):
                     return None
         self._wants_names = False
         return issued
+
+    def _withdraw_if_new(self) -> None:
+        """Give up, unless the service has had a certificate that it may still depend on."""
+        has_link = self._deployer.store.live_symlink_path.is_symlink()
+        self.is_withdrawn = not has_link and self._deployer.describe_state() is None
 
     def _request(
         self, issue: IssueCertificate, unless_names_match: str = "", names: tuple[str, ...] = ()
@@ -442,6 +453,7 @@ class ServiceRenewer:
             self._renewal.hint or (self._names_error.hint if self._names_error else ""),
             isinstance(self._names_error, REFUSALS),
             self._refusal,
+            self.is_withdrawn,
         )
         before, report = self._status, status.report
         if (status == before and self.unsaved_report is None) or not self._is_configured():
@@ -486,7 +498,7 @@ class ServiceRenewer:
         awaits_more = record is not None and self._awaits_approval()
         names_error = format_error_with_hint(self._names_error) if self._names_error else ""
         if self._renewal.error or (names_error and not awaits_more):
-            is_refused = isinstance(self._names_error, REFUSALS)
+            is_refused = self.is_withdrawn or isinstance(self._names_error, REFUSALS)
             yield _Fault(
                 "failed" if is_refused else unissued, "issue", self._renewal.error or names_error
             )

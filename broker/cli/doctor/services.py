@@ -13,7 +13,7 @@ from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf
 from broker.cli.service import unit_warnings
 from broker.cli.terminal.check_output import State
 from broker.clock import wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig, read_config
+from broker.deploy.service import ServiceCertificateConfig, list_configs
 from broker.display.formatting import short_serial
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.host import service_files
@@ -133,9 +133,7 @@ def _read_configs(node: DoctorContext) -> list[ServiceCertificateConfig]:
     if node.membership is None:
         return []
     directory = service_files.find_directory(node.paths, node.membership.host)
-    return [
-        c for file in sorted(directory.glob("*.json")) if (c := read_config(directory, file.stem))
-    ]
+    return list_configs(directory)
 
 
 def _probe_target(target: str, name: str, roots: Sequence[bytes]) -> ServedSerialProbeResult:

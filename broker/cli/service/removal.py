@@ -13,7 +13,7 @@ from broker.cli.context import SYSTEM_HOME
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.cli.truststore.base import Store
 from broker.cli.truststore.system import SystemStore, find_system_trust_store
-from broker.deploy.service import read_config
+from broker.deploy.service import list_configs
 from broker.errors import MeshError
 from broker.host import openssh
 from broker.host.service_files import SERVICES_DIR
@@ -38,8 +38,7 @@ def describe_reinstall(setup: openssh.SSHSetup | None, *, has_timer: bool) -> st
 
 def describe_remaining_keys(services: Path) -> str:
     """List the directories outside the node's home that have a copy of a service's key."""
-    configs = (read_config(services, file.stem) for file in sorted(services.glob("*.json")))
-    places = [repr(config.place) for config in configs if config and config.place]
+    places = [repr(config.place) for config in list_configs(services) if config.place]
     return _format("these still have private keys; delete them once no service uses them", places)
 
 

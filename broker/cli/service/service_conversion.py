@@ -13,7 +13,7 @@ from broker.cli.service.root_helper import RootHelper
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.deploy.messages import Destination
-from broker.deploy.service import ServiceCertificateConfig, read_config
+from broker.deploy.service import ServiceCertificateConfig, read_config, read_status
 from broker.host import service_files
 from broker.runtime.files import write_atomic_keep_group_read
 from broker.settings.sections import HookSettings
@@ -27,7 +27,8 @@ def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
     directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
     destinations: dict[str, Destination] = {}
     for file in sorted(directory.glob("*.json")):
-        if (original := read_config(directory, file.stem)) is None:
+        original = read_config(directory, file.stem)
+        if original is None or read_status(directory, file.stem).is_withdrawn:
             continue  # it does not work now either, and `cert list` says so
         config, item = original, f"service {original.label}"
         if move.from_root and (config.place or config.destination.has_reload):

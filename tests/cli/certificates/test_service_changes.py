@@ -237,3 +237,44 @@ def test_list_shows_a_revocation_that_only_the_broker_knows(member, certmesh, mo
     monkeypatch.setattr(service_grants, "list_deployed", lambda *_: [entry])
     done = certmesh("--json", "cert", "list")
     assert (done.status, done.body["services"][0]["state"]) == (Exit.ATTENTION, "revoked")
+
+
+def deny_later(member, certmesh, *words):
+    sign, member.sign_service_csr = (
+        member.sign_service_csr,
+        Mock(side_effect=ApprovalPendingError("wait")),
+    )
+    certmesh(*words)
+    member.sign_service_csr = Mock(side_effect=ApprovalDeniedError("ann said no"))
+    member.renew_due_and_get_error(new_process=True)
+    member.sign_service_csr = sign
+
+
+@pytest.mark.parametrize("option", [f"--name={WIKI}", "--use=client"])
+def test_new_service_denied_later_neither_warns_nor_retries(member, certmesh, monkeypatch, option):
+    monkeypatch.setattr(service_grants, "list_deployed", lambda *_: [])
+    deny_later(member, certmesh, "cert", "add", "wiki", option)
+    assert certmesh("cert", "renew", "wiki").status != Exit.OK
+    member.renew_due_and_get_error(new_process=True)
+    assert (member.sign_count, member.services.list_reports()) == (0, ())
+    listed = certmesh("cert", "list")
+    assert (listed.status, "ann said no" in listed.out + listed.err) == (Exit.OK, True)
+    assert certmesh(*ADD).status == Exit.OK
+    assert member.report.state == "installed"
+
+
+def test_denied_service_frees_its_directory(member, certmesh, monkeypatch, home):
+    deny_later(member, certmesh, *ADD, f"--to={home}/tls")
+    docs = ServiceFiles("nas", member.directory, "docs")
+    monkeypatch.setattr(ServiceFiles, "open", lambda *_: docs)
+    assert certmesh("cert", "add", "docs", "--name", WIKI, f"--to={home}/tls").status == Exit.OK
+    assert docs.list_labels() == ["docs"]
+
+
+@pytest.mark.parametrize("words", ["remove wiki --yes", "add wiki --to {}"])
+def test_denied_service_spares_files_put_in_its_directory(member, certmesh, home, words):
+    deny_later(member, certmesh, *ADD, f"--to={home}/tls")
+    (home / "tls").mkdir(exist_ok=True)
+    (home / "tls/cert.pem").write_text("mine")
+    certmesh("cert", *words.format(home / "tls").split())
+    assert (home / "tls/cert.pem").read_text() == "mine"

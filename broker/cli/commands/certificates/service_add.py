@@ -27,7 +27,7 @@ from broker.cli.service import hook_problems, polkit
 from broker.cli.user_files import expand_user_path
 from broker.deploy.containers import Container
 from broker.deploy.files import KEYSTORE, TRUSTSTORE
-from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError
 from broker.text import TEXT_LENGTH_MAX
@@ -163,6 +163,7 @@ def add(
         raise click.UsageError(f"{min(both)} is in both --name and --remove-name")
     api = ctx.create_api_client()
     service = service_certs.ServiceFiles.open(ctx, api, config.label)
+    service_names.clear_withdrawn(ctx, service, config.place)
     previous, before = service.read_config(), service.read_leaf()
     service_changes.require_still_deployed(config, previous, before, removed)
     config = service_changes.keep_probes(config, previous)
@@ -171,7 +172,7 @@ def add(
     if config.place:
         host_dir = ctx.paths.certificates / service.host
         destination.require_no_unrelated_files_overwritten(
-            config, config.names, service.list_configs(), host_dir
+            config, config.names, list_configs(service.directory), host_dir
         )
     is_granted = not (config.names or config.use == "client") or service_grants.try_grant(
         api, config, service.host, share=share
@@ -228,7 +229,7 @@ def _deploy(
         status = service.wait(ctx, service.submit(config))
     if removed and service_names.drop(ctx, service, removed, status):
         status = service.wait(ctx, service.submit(config))
-    if status is not None and status.is_refused and config.names:
+    if status is not None and (status.is_withdrawn or (status.is_refused and config.names)):
         raise service_names.withdraw(ctx, service, config, status)
     return status
 

@@ -15,6 +15,7 @@ from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_leaf_summary
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
@@ -69,10 +70,6 @@ class ServiceFiles(msgspec.Struct, frozen=True):
     def list_labels(self) -> list[str]:
         return sorted(f.stem for f in self.directory.glob("*.json") if is_dns_name(f.stem))
 
-    def list_configs(self) -> list[ServiceCertificateConfig]:
-        """Return the readable configurations of all services."""
-        return [c for label in self.list_labels() if (c := read_config(self.directory, label))]
-
     def read_config(self) -> ServiceCertificateConfig | None:
         return read_config(self.directory, self.label)
 
@@ -113,6 +110,8 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         from broker.cli.service import polkit  # noqa: PLC0415
 
         config, status = self.read_config(), self.read_status()
+        if config and status.is_withdrawn and not _is_empty(config.place):
+            keep_files = True  # it never had copies, so these are someone else's
         # A renewal in progress would write a new key after the old one is gone.
         with locks.lock_directory(self.directory, blocking=True) if config else nullcontext():
             emptied = destination.undo(ctx, self.label, config, keep=keep_files)
@@ -187,6 +186,13 @@ def check_label(label: str) -> None:
         raise click.UsageError(f"SERVICE must not end in .json: {label}")
 
 
+def _is_empty(place: str) -> bool:
+    """Return whether `place` is a readable directory with nothing in it."""
+    with run_as_root_if_started_as_root(), suppress(OSError):
+        return bool(place) and not any(Path(place).iterdir())
+    return False
+
+
 def _ensure_directory(directory: Path) -> None:
     """Create a private directory, owned like its parent if the caller is root.
 
@@ -223,6 +229,11 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
             hint=f"see {ctx.format_command('cert list')}; for the host certificate, omit the name",
         )
     earlier = service.read_status()
+    if earlier.is_withdrawn:
+        raise NotFoundError(
+            f"{label} was not added: {earlier.report.detail}",
+            hint=f"repeat {ctx.format_command(f'cert add {label}')} with its options",
+        )
     before = after = earlier.report
     if not dry_run:
         names = config.names if earlier.wants_names else ()
@@ -256,9 +267,10 @@ def print_service_certificates(ctx: CLIContext) -> int:
     """List the service certificates on this host, and return 3 if any of them needs attention."""
     services = ServiceFiles.open(ctx, ctx.create_api_client())
     rows = build_rows(ctx, services, services.list_labels())
+    added = [row for row in rows if row["names"] or not row["refusal"]]
     if ctx.json:
         ctx.screen.print_json_at_end("cert-list", {"services": rows})
-    elif not rows:
+    elif not added:
         ctx.screen.print_note("no service certificates; to add one: certmesh cert add SERVICE")
     else:
         ctx.screen.print_table(
@@ -271,12 +283,13 @@ def print_service_certificates(ctx: CLIContext) -> int:
                     ", ".join(r["names"]) or "-",
                     r["files"],
                 )
-                for r in rows
+                for r in added
             ],
         )
     for row in rows:
         if row["refusal"] and not ctx.json:
-            ctx.screen.print_note(f"{row['service']} keeps its names: {row['refusal']}")
+            outcome = "keeps its names" if row in added else "was not added"
+            ctx.screen.print_note(f"{row['service']} {outcome}: {row['refusal']}")
         if row["trouble"]:
             ctx.screen.report(
                 ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]
@@ -296,6 +309,8 @@ def build_rows(ctx: CLIContext, services: ServiceFiles, labels: list[str]) -> li
 def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]:
     config, leaf, status = service.read_config(), service.read_leaf(), service.read_status()
     report = status.report
+    if status.is_withdrawn:
+        status, report = replace(status, refusal=report.detail), replace(report, detail="")
     if report.serial in revoked:
         report = replace(report, verdict="revoked", detail=revoked[report.serial])
     not_after = report.not_after or (leaf.not_after if leaf else None)
@@ -347,7 +362,8 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
         raise NotFoundError(
             f"{label!r} is not a valid service name", hint=ctx.format_command("cert list")
         )
-    config, existed = service.read_config(), service.config_file.exists()
+    config = None if service.read_status().is_withdrawn else service.read_config()
+    existed = service.config_file.exists()
     deletes = (
         config is not None and not keep_files and destination.has_own_files(config.destination)
     )

@@ -1,11 +1,13 @@
 """The names of a `cert add`: ask for more, give some up, and take back a refused request."""
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from broker.cli.commands.certificates.service_certs import ServiceFiles, build_incomplete_error
 from broker.cli.context import CLIContext
-from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
-from broker.errors import ConflictError
+from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
+from broker.errors import ConflictError, ForbiddenError
 
 
 def request_more(
@@ -83,3 +85,11 @@ def withdraw(
     reason = status.report.detail.removesuffix(f" ({status.hint})")
     hint = f"{status.hint or 'choose other names'}; then repeat this command"
     return ConflictError(f"{summary}: {reason}", hint=hint)
+
+
+def clear_withdrawn(ctx: CLIContext, service: ServiceFiles, place: str) -> None:
+    """Undo an earlier `cert add` with this label or directory that was refused after it exited."""
+    for config in list_configs(service.directory, withdrawn=True):
+        if config.label == service.label or (place and config.place == place):
+            with suppress(ForbiddenError):  # what root has set up is unused, and can stay
+                replace(service, label=config.label).delete(ctx, keep_files=not config.created)
