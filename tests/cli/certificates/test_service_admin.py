@@ -52,3 +52,12 @@ def test_replaced_request_is_approved_only_by_its_id(real_mesh, certmesh):
     (request,) = certmesh("approval", "list", "--json").body["approvals"]
     assert certmesh("approval", "approve", "db").status == Exit.CONFLICT
     assert certmesh("approval", "approve", request["approval_id"]).status == Exit.OK
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_follow_policy_fails_if_an_older_primary_ignores_it(certmesh, monkeypatch):
+    certmesh(*GRANT, "--name", OLD, "--lifetime", "7d")
+    with monkeypatch.context() as older:
+        older.setattr("broker.guests.grants.set_service_lifetime", lambda *_: None)
+        assert certmesh(*GRANT, "--follow-policy").status == Exit.CONFLICT
+    assert certmesh(*GRANT, "--follow-policy").status == Exit.OK
