@@ -16,7 +16,7 @@ from broker.errors import (
     ThrottledError,
     WithheldError,
 )
-from broker.health import findings
+from broker.health import services
 from broker.ledger.superseded_rows import find_superseded_rows
 from broker.ssh.hosts import UNEXPIRED_MAX
 from broker.wire.base import Ack
@@ -393,6 +393,7 @@ def test_failing_ssh_host_and_expiring_user_certificate_each_cause_a_warning_and
         report_ssh(mesh["cedar"], SSHHostReport("failed", "disk full"))
         for days in (10, 1):
             advance_clock_and_check_alerts(mesh, days * DAY_MS)
+        mesh.run(atlas.broker.settings.failover.grace.ms)  # a node that wakes up waits for reports
         assert [event for event in sorted(list_notified_events(atlas)) if "ssh" in event[0]] == [
             ("ssh.expiring", "alice"),
             ("ssh.failing", "cedar"),
@@ -416,7 +417,7 @@ def test_failing_ssh_host_and_expiring_user_certificate_each_cause_a_warning_and
 
 @pytest.mark.long
 def test_ssh_recovery_is_notified(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(findings, "SSH_DELAY_MS", 5_000)
+    monkeypatch.setattr(services, "SSH_DELAY_MS", 5_000)
     with mesh_with_notifications(home, "cedar") as mesh:
         certify_host(mesh, "cedar", KEY)
         for report in (SSHHostReport("failed", "disk full"), SSHHostReport("served")):
@@ -430,7 +431,7 @@ def test_ssh_recovery_is_notified(home: Path, monkeypatch: pytest.MonkeyPatch) -
 def test_outdated_ssh_configuration_raises_an_alert_only_if_it_lasts(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(findings, "SSH_DELAY_MS", 8_000)
+    monkeypatch.setattr(services, "SSH_DELAY_MS", 8_000)
     enabling, disabling = SSHHostReport("installed", outdated=True), SSHHostReport("stale", "gone")
     with mesh_with_notifications(home, "cedar") as mesh:
         certify_host(mesh, "cedar", KEY)

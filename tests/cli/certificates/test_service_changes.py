@@ -275,6 +275,6 @@ def test_denied_service_frees_its_directory(member, certmesh, monkeypatch, home)
 def test_denied_service_spares_files_put_in_its_directory(member, certmesh, home, words):
     deny_later(member, certmesh, *ADD, f"--to={home}/tls")
     (home / "tls").mkdir(exist_ok=True)
-    (home / "tls/cert.pem").write_text("mine")
+    (home / "tls/fullchain.pem").write_text("mine")
     certmesh("cert", *words.format(home / "tls").split())
-    assert (home / "tls/cert.pem").read_text() == "mine"
+    assert (home / "tls/fullchain.pem").read_text() == "mine"

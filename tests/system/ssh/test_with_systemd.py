@@ -160,8 +160,9 @@ def copy_if_missing(container: SystemdContainer, *paths: Path | str) -> None:
             container.check_output("tar", "-xP", given=archive.stdout)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
+    """One per test, because their new host keys would together exceed a host's issuance quota."""
     with boot_primary(tmp_path_factory.mktemp("ssh")) as container:
         yield container
 
