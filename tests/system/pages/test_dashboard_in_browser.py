@@ -628,6 +628,7 @@ def test_failed_service_shows_on_every_page_that_lists_it(
         assert "good" not in (page.locator(".headline").get_attribute("class") or "")
     expect(page.locator("#deployments .tag.bad")).to_have_text("failed")
     expect(page.locator("#deployments")).to_contain_text("reload step")
+    assert page.locator("main form").get_attribute("action") == "/guests/printer%40mail/revoke"
 
 
 @pytest.mark.long
