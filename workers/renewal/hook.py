@@ -34,6 +34,7 @@ from broker.units import Millis
 from broker.wire.timer import RUN_VARIABLE
 from workers.renewal.logic import OUTPUT_BYTES_KEPT, decode_hook_output_tail
 from workers.renewal.subreaper import Subreaper
+from workers.shared import pidfd
 
 READ_BYTES = 65_536
 FINAL_READS = 4
@@ -319,9 +320,9 @@ def _wait_for_hook_process_exit(
     """
     with contextlib.ExitStack() as stack:
         pidfds = []
-        # Some Python builds, kernels and containers lack pidfds. The loop then polls.
-        with contextlib.suppress(AttributeError, OSError):
-            pidfds.append(os.pidfd_open(child.pid))
+        # Some kernels and containers lack pidfds. The loop then polls.
+        with contextlib.suppress(OSError):
+            pidfds.append(pidfd.open_process(child.pid))
             stack.callback(os.close, pidfds[0])
         while not _has_exited(child):
             if shutdown_grace_ms is not None and waiter.stopping():

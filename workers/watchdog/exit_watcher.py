@@ -8,6 +8,8 @@ from collections.abc import Container, Iterable
 
 import zmq
 
+from workers.shared import pidfd
+
 
 class ProcessExitWatcher:
     """Watches processes through a poller and reports each exit once."""
@@ -40,10 +42,10 @@ class ProcessExitWatcher:
 
     def _watch_pid(self, pid: int) -> None:
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = pidfd.open_process(pid)
         except ProcessLookupError:
             self._exited.add(pid)
-        except (AttributeError, OSError):
+        except OSError:
             self.is_unsupported = True
         else:
             self._watched[pid] = descriptor

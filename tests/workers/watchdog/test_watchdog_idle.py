@@ -48,11 +48,21 @@ def test_exit_watcher_reports_an_exit_once_even_before_it_is_reaped(
     watcher.close()
 
 
+def test_exit_watcher_works_on_a_python_without_pidfd_open(zmq_poller, child_process, monkeypatch):
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    watcher, unused_pid = ProcessExitWatcher(zmq_poller), 2**30
+    watcher.set_watched_pids([child_process.pid, unused_pid])
+    assert not watcher.is_unsupported
+    assert not zmq_poller.poll(0)
+    child_process.kill()
+    assert eventually(lambda: watcher.record_exited_processes(dict(zmq_poller.poll(100))))
+
+
 def test_exit_watcher_is_unsupported_without_pidfd_open(
     zmq_poller: zmq.Poller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Some containers block the system call with an old seccomp filter."""
-    monkeypatch.delattr(os, "pidfd_open")
+    monkeypatch.setattr(os, "pidfd_open", mock.Mock(side_effect=PermissionError), raising=False)
     watcher = ProcessExitWatcher(zmq_poller)
     watcher.set_watched_pids([os.getpid()])
     assert watcher.is_unsupported
