@@ -213,7 +213,7 @@ class PeriodicTasks:
         for request_id in expired:
             self._subsystems.processes.tasks.remove_task(request_id)
             error = DeadlineError(
-                "timed out waiting for a worker on this node", retry_after_ms=1000
+                "timed out waiting for a worker on this host", retry_after_ms=1000
             )
             core.resolve_deferred_reply(request_id, convert_error_to_reply(error))
 

@@ -111,7 +111,7 @@ def request_operator_approval_of_names(
     words = derive_verification_words(
         bytes.fromhex(account.key), mesh.pin, _hash_names(names), wordlist()
     )
-    guest_suffix = f" for the guest {existing_guest.label}" if existing_guest is not None else ""
+    guest_suffix = f" for the device {existing_guest.label}" if existing_guest is not None else ""
     note = (
         f"{APPROVAL_NOTE.format(guest_suffix)}; "
         f"{rules.describe_approver_warnings(mesh.policy, account.source, names)}"

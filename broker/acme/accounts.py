@@ -166,7 +166,7 @@ def authenticate_account(acme: ACMEState, signer: wire.ACMERequestSigner) -> ACM
         )
     if row.guest_id and find_active_guest_for_account(acme, row) is None:
         raise errors.RevokedError(
-            "this account was revoked together with its guest",
+            "this account was revoked together with its device",
             hint="register with a new account key, or with the EAB key of a new invitation",
         )
     return row

@@ -36,7 +36,7 @@ def verify_account_binding(acme: ACMEState, binding: ExternalAccountBinding) -> 
         )
     if not guest.is_active:
         raise BadCredentialError(
-            f"the guest {guest.label} was revoked, so its EAB key is no longer valid",
+            f"the device {guest.label} was revoked, so its EAB key is no longer valid",
             hint=f"on the CA: certmesh guest invite {guest.label} --name NAME",
         )
     return guest

@@ -132,7 +132,8 @@ def finalize_order(
         guest = open_mode.get_or_create_guest(acme, batch, caller, account, guest, names)
     if guest is None:
         raise errors.ConflictError(
-            "the guest of this account was revoked", hint="ask the CA operator for a new invitation"
+            "the device of this account was revoked",
+            hint="ask the CA operator for a new invitation",
         )
     lifetime_s = order.not_after - caller.now if order.not_after else 0
     certificate_order = GuestCertificateParams(
@@ -240,7 +241,7 @@ def _require_guest_owns_replaced_cert(
         return
     if replaced.guest_id != guest.guest_id:
         raise errors.ForbiddenError(
-            "the certificate in replaces belongs to another guest", hint="omit replaces"
+            "the certificate in replaces belongs to another device", hint="omit replaces"
         )
     if set(names).isdisjoint(replaced.names):
         raise errors.MalformedMessageError(

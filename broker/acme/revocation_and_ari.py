@@ -47,7 +47,7 @@ def revoke_acme_certificate(
         is_authorized = request.by_key == row.key_hash
     if not is_authorized:
         raise ForbiddenError(
-            "this certificate belongs to another guest",
+            "this certificate belongs to another device",
             hint="sign the request with the certificate's key or its account key",
         )
     if row.state == "revoked":
@@ -99,5 +99,5 @@ def _find_guest_certificate(acme: ACMEState, der: bytes) -> GuestCertificateRow:
         raise NotFoundError("the certificate cannot be parsed") from None
     row = acme.ledger.get_guest_certificate(f"{serial:x}")
     if row is None or row.certificate != der:
-        raise NotFoundError("this CA did not issue the certificate to a guest")
+        raise NotFoundError("this CA did not issue the certificate to a device")
     return row

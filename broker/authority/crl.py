@@ -319,7 +319,7 @@ def _verify_crls(
 ) -> tuple[VerifiedCRL, bytes]:
     """Verify the CRLs and return the issuing CA's CRL and the root's (DER, empty if absent)."""
     if not issuing:
-        raise BundleRejectedError("cannot verify the CRL: this node has no issuing certificate yet")
+        raise BundleRejectedError("cannot verify the CRL: this host has no issuing certificate yet")
     issuer_crl: VerifiedCRL | None = None
     root_crl = b""
     try:
@@ -349,7 +349,7 @@ def _is_crl_signed_by(stored: StoredCRL, issuing: bytes) -> bool:
 def _is_newer_crl(stored: StoredCRL, fetched: VerifiedCRL, source: str) -> bool:
     if fetched.number < stored.number:
         raise BundleRejectedError(
-            f"{source} sent CRL number {fetched.number}, but this node already has number "
+            f"{source} sent CRL number {fetched.number}, but this host already has number "
             f"{stored.number}",
             hint="check whether an old CRL is being replayed or the primary was "
             "restored from a backup",
@@ -357,7 +357,7 @@ def _is_newer_crl(stored: StoredCRL, fetched: VerifiedCRL, source: str) -> bool:
     if fetched.number == stored.number and fetched.der != stored.crl:
         raise BundleRejectedError(
             f"{source} sent CRL number {fetched.number}, but it differs from the stored copy",
-            hint="two primaries may have signed in the same term; on each CA node, run: "
+            hint="two primaries may have signed in the same term; on each CA host, run: "
             "certmesh status",
         )
     return fetched.number > stored.number

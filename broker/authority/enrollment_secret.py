@@ -43,7 +43,7 @@ def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:
         secret = next(filter(None, candidates), None)
     if secret is None:
         raise LedgerDamagedError(
-            "cannot decrypt the enrollment secret in the journal with this node's keys",
+            "cannot decrypt the enrollment secret in the journal with this host's keys",
             hint="set a new secret: certmesh enrollment rotate-totp; invites still work "
             "in the meantime",
         )

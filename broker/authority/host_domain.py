@@ -34,7 +34,7 @@ class Plan(msgspec.Struct, frozen=True):
             names = abbreviate_list(self.skipped, SKIPPED_SHOWN)
             yield Problem(
                 ProblemCode.POLICY_NAMES_SKIPPED,
-                f"not added, because another holder has the name or the certificate is full: "
+                f"not added, because the name is taken or the certificate is full: "
                 f"{names}; to add one later: certmesh member names HOST --add NAME",
             )
 

@@ -85,7 +85,7 @@ def activate_stored_ca(
     if active is None:
         raise LedgerDamagedError(
             f"the CA directory {directory} is missing",
-            hint="restore it from a backup, or nominate this node again",
+            hint="restore it from a backup, or nominate this host again",
         )
     # Drop the existing link to the target: an old key must not be able to unlock the active CA.
     outgoing = replace(active.sealed, link=link, back=None)

@@ -261,7 +261,7 @@ def _check_slot_kind_allowed(
         )
     if kind == "recovery":
         raise errors.ConflictError(
-            "cannot add a recovery slot: the recovery secret is generated once, when the mesh "
+            "cannot add a recovery slot: the recovery kit is generated once, when the mesh "
             "is created",
             hint="keep the printed recovery kit and create a backup: certmesh backup create",
         )
@@ -293,7 +293,7 @@ def _check_peer_may_hold_key_share(
     unlock.get_mesh_row_or_raise(authority)
     if peer == authority.node.host:
         raise errors.ConflictError(
-            "a node cannot be its own unlock peer", hint="specify another member with --peer HOST"
+            "a node cannot be its own unlock peer", hint="specify another host with --peer HOST"
         )
     member = authority.ledger.member_by_host(peer)
     if member is None:

@@ -201,6 +201,6 @@ def _load_or_create_machine_key(authority: AuthorityState) -> bytes:
     if len(secret) != CREDENTIAL_BYTES:
         raise errors.LedgerDamagedError(
             f"{path} is damaged: expected {CREDENTIAL_BYTES} bytes",
-            hint="delete the file, remove this node as a standby, and nominate it again",
+            hint="delete the file, remove this host as a standby, and nominate it again",
         )
     return secret

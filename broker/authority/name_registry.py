@@ -150,10 +150,10 @@ def build_name_taken_error(ledger: Ledger, name: str, other: NameClaim) -> NameN
         case "reserved":
             detail, hint = f"{subject} is reserved for the CA", "choose another name"
         case "host":
-            detail = f"{subject} belongs to the member {other.label}"
-            hint = "choose another name; a certificate for this one could impersonate that member"
+            detail = f"{subject} belongs to the host {other.label}"
+            hint = "choose another name; a certificate for this one could impersonate that host"
         case "san":
-            detail = f"{subject} belongs to the member {other.label}"
+            detail = f"{subject} belongs to the host {other.label}"
             hint = f"to free the name: certmesh member names {other.label} --remove {held}"
         case "granted":
             guest = ledger.get_guest(other.holder_id)

@@ -154,7 +154,7 @@ def store_key_share(
         stored_share.slot_id == request.slot_id and stored_share.member_id != member_id
         for stored_share in shares
     ):
-        raise errors.ConflictError("the slot ID is invalid or belongs to another member")
+        raise errors.ConflictError("the slot ID is invalid or belongs to another host")
     others = [stored_share for stored_share in shares if stored_share.slot_id != request.slot_id]
     from_owner = [stored_share for stored_share in others if stored_share.member_id == member_id]
     excess = from_owner[: max(0, len(from_owner) - SHARES_PER_OWNER_MAX + 1)]
@@ -194,7 +194,7 @@ def send_key_share_to_its_owner(
         )
     if stored.member_id != _get_ca_node_member_id(authority, holder.host):
         raise errors.NotAMemberError(
-            f"the key share was stored for a different member than the current {holder.host}",
+            f"the key share was stored for a different host than the current {holder.host}",
             hint="unlock with the passphrase, then add the slot again",
             reason=Reason.KEY_SHARE_OTHER_MEMBER,
         )

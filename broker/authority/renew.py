@@ -219,7 +219,7 @@ def _finish_issuing_ca_renewal(
         log(
             EventName.CA_UNLOCK_FAILED,
             operator=operator,
-            detail="wrong passphrase or recovery secret for the root key",
+            detail="wrong passphrase or recovery kit for the root key",
         )
         if authority.node.is_active_primary:
             batch.append(AuthorityUnlockFailed("root"), operator)

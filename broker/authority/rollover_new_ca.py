@@ -93,7 +93,7 @@ def create_next_ca(
     if not is_newer_certificate(created.root, vault.root):
         raise ConflictError(
             "this machine's clock is earlier than the start of the current CA's validity",
-            hint="correct the clock: nodes switch only to a root that is newer than the "
+            hint="correct the clock: hosts switch only to a root that is newer than the "
             "current one",
         )
     sealer, key = (

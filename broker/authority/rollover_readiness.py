@@ -152,8 +152,8 @@ def explain_why_old_ca_is_not_retired(
     """Describe why the old CA cannot be retired yet, now that the new CA is signing."""
     if guests := format_guests_on_old_ca(authority, row, now):
         return (
-            f"the old CA stays trusted while these guests use its certificates: {guests}; renew "
-            "them: certmesh guest list"
+            f"the old CA stays trusted while these still use its certificates: {guests}; renew "
+            "them; to see how: certmesh cert list --all"
         )
     if labels := ssh_rollover.list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
         return (

@@ -240,7 +240,7 @@ def _activate_ca_named_in_ledger(authority: AuthorityState) -> None:
     if target is None:
         if authority.node.is_active_primary:
             unlock.drop_unlocked_keys(authority)  # lock rather than sign with an inactive CA
-            raise StorageError(f"the keys of CA {mesh.pin[:16]} are not on this node")
+            raise StorageError(f"the keys of CA {mesh.pin[:16]} are not on this host")
         return  # a standby that has yet to receive the journal rows or the key
     _switch_active_ca(authority, vault, target)
     log(EventName.CA_ROLLOVER_FINISHED, pin=mesh.pin, detail="this node switched to the new CA key")
@@ -401,7 +401,7 @@ def verify_trust_bundle_from_peer(
     """
     membership = authority.node.membership
     if membership is None:
-        raise NoMeshError("this node belongs to no mesh")
+        raise NoMeshError("this host belongs to no mesh")
     anchors = read_from_membership(membership)
     return verify_bundle(
         decode_untagged_struct(raw, SignedTrustBundle),

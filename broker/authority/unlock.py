@@ -346,7 +346,7 @@ def get_stored_ca_or_raise(authority: AuthorityState) -> StoredCA:
     """
     if authority.keys.vault is None:
         authority.node.require_active_primary_role()
-        raise errors.NotFoundError("this node does not have the CA key")
+        raise errors.NotFoundError("this host does not have the CA key")
     return authority.keys.vault
 
 

@@ -155,7 +155,7 @@ def _parse_target_path(path: str) -> Path | None:
 def _check_can_back_up(backups: BackupState) -> None:
     if backups.authority.keys.vault is None:
         if backups.node.membership is None:
-            raise errors.NoMeshError("this node is not part of a mesh", hint="certmesh init NAME")
+            raise errors.NoMeshError("this host is not part of a mesh", hint="certmesh init NAME")
         raise errors.NotFoundError(
             f"{backups.node.host} has no CA key, so there is nothing to back up",
             hint="run this on the primary or on a standby",

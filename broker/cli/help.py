@@ -123,7 +123,7 @@ GUESSED_COMMANDS: Mapping[str, str] = {
     "cert issue": "use certmesh cert add for a local service, or certmesh guest make for a device",
     "cert sign": "use certmesh guest sign",
     "config get": "use certmesh config show",
-    "guest renew": "run certmesh guest make or guest sign again with the same GUEST, which keeps "
+    "guest renew": "run certmesh guest make or guest sign again with the same DEVICE, which keeps "
     "its names; ACME clients and services renew automatically",
     "guest remove": "use certmesh guest revoke",
     "member remove": "use certmesh member revoke, or run certmesh leave on that host",

@@ -254,9 +254,10 @@ class CommandWithGlobalOptions(click.Command):
                 ctx.command_path, error, as_json=cli.json, adapt=cli.adapt_commands
             )
         except click.UsageError as error:
-            if not cli.json:
-                error.message = cli.adapt_commands(error.message)
-            raise
+            message = error.format_message()
+            if cli.json or (adapted := cli.adapt_commands(message)) == message:
+                raise
+            raise click.UsageError(adapted, ctx) from error
 
 
 class CommandGroup(click.Group):

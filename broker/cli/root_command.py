@@ -17,7 +17,7 @@ from broker.runtime.exit_codes import Exit
 
 _COMMANDS_BY_TASK = {
     "Get started": {
-        "init": ("node.init:init", "Create a new mesh with this node as its CA."),
+        "init": ("node.init:init", "Create a new mesh with this host as its CA."),
         "up": ("node.up:up", "Start the node and wait until it is ready."),
         "status": ("monitoring.status:status", "Show whether each service works, and what to fix."),
         "trust": ("certificates.trust:trust", "Make browsers and devices trust the CA."),
@@ -33,7 +33,7 @@ _COMMANDS_BY_TASK = {
         "login": ("certificates.login:login", "Let people sign in for short-lived certificates."),
         "approval": (
             "members.approval:approval",
-            "Approve or deny join, ACME and service requests.",
+            "Approve or deny requests of hosts, services and devices.",
         ),
         "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
         "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
@@ -41,13 +41,13 @@ _COMMANDS_BY_TASK = {
     "Hosts": {
         "invite": ("members.invite:invite", "Create, list and revoke invites."),
         "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
-        "member": ("members.member:member", "List, revoke, reinstate or rename members."),
+        "member": ("members.member:member", "List, revoke, reinstate or rename hosts."),
         "leave": ("node.leave:leave", "Leave the mesh and delete this host's private key."),
         "enrollment": (
             "members.enrollment:enrollment",
             "Enable or disable TOTP enrollment, or rotate its secret.",
         ),
-        "peers": ("members.peers:peers", "Show the other CA nodes and those discovered by mDNS."),
+        "peers": ("members.peers:peers", "Show the other CA hosts and those discovered by mDNS."),
     },
     "The CA": {
         "ca": ("authority.ca:ca", "Manage the certificate authority."),
@@ -60,7 +60,7 @@ _COMMANDS_BY_TASK = {
     "Monitor and troubleshoot": {
         "doctor": (
             "monitoring.doctor:doctor",
-            "Diagnose problems with this node and suggest fixes.",
+            "Diagnose problems with this host and suggest fixes.",
         ),
         "dashboard": (
             "monitoring.dashboard:dashboard",

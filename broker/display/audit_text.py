@@ -77,12 +77,12 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "worker.enrolled": "{host} was authorized to run renewal workers",
         "worker.bound": "the renewal workers of {member} registered their key",
         "worker.revoked": "{host} may no longer run renewal workers",
-        "guest.created": "guest {label} was created for {names}",
-        "guest.changed": "the names of guest {label} changed: {names}",
-        "guest.certified": "guest {label} was issued a certificate for {names}",
-        "guest.probes_changed": "the probe targets of guest {label} changed: {targets}",
-        "guest.served": "guest {label} serves its certificate {serial} at {target}",
-        "guest.revoked": "guest {label} was revoked: {reason}",
+        "guest.created": "{label} was granted {names}",
+        "guest.changed": "the names of {label} changed: {names}",
+        "guest.certified": "{label} was issued a certificate for {names}",
+        "guest.probes_changed": "the probe targets of {label} changed: {targets}",
+        "guest.served": "{label} serves its certificate {serial} at {target}",
+        "guest.revoked": "{label} was revoked: {reason}",
         "ssh.authority_published": "the SSH CA keys were added to the trust bundle",
         "ssh.host_certified": "{host} was issued an SSH host certificate for {principals}",
         "ssh.user_certified": "{label} was issued an SSH certificate with the roles {roles}",
@@ -110,13 +110,13 @@ MACHINE_KEY_TEMPLATE = "{member} registered its key holder identity key"
 CA_RENEWED_TEMPLATE = "{member} switched to the renewed CA certificate"
 """For a `member.moved` row that records a renewed CA certificate instead of new addresses."""
 GUEST_CREATED_WITH_DOMAINS_TEMPLATE = (
-    "guest {label} was created for {names} and validated subdomains of {below}"
+    "{label} was granted {names} and validated subdomains of {below}"
 )
 GUEST_CHANGED_WITH_DOMAINS_TEMPLATE = (
-    "guest {label} is now authorized for {names} and validated subdomains of {below}"
+    "{label} is now authorized for {names} and validated subdomains of {below}"
 )
 """For rows that also grant domains."""
-GUEST_CERT_REVOKED_TEMPLATE = "one certificate of guest {label} was revoked: {reason}"
+GUEST_CERT_REVOKED_TEMPLATE = "one certificate of {label} was revoked: {reason}"
 """For a row that revokes one serial number and leaves the guest active."""
 ACCOUNT_REVOKED_TEMPLATE = "an ACME account was revoked"
 """For an account that an operator ended, not its client."""
@@ -124,7 +124,7 @@ EAB_ACCOUNT_TEMPLATE = (
     "an ACME client registered from {source} with the EAB key of {actor}: {client}"
 )
 """For an account that needed no approval."""
-RECOVERY_TEMPLATE = "{subject} had lost data, and recovered its revocations from the members"
+RECOVERY_TEMPLATE = "{subject} had lost data, and recovered its revocations from the hosts"
 ACME_APPROVAL_TEMPLATE = "an ACME client at {source} requested certificates for {sans}"
 """For an approval request from an ACME client instead of a joining host."""
 REJECTED_WITH_SUBJECT_TEMPLATE = "{action} for {subject} was rejected: {code}"
@@ -167,17 +167,17 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
     (
         "guest.served",
         lambda fields: not fields.get("serial"),
-        "guest {label} serves a foreign certificate at {target}",
+        "{label} serves a foreign certificate at {target}",
     ),
     (
         "guest.served",
         lambda fields: bool(fields.get("subject")),
-        "guest {label} serves a chain that clients reject at {target}: {subject}",
+        "{label} serves a chain that clients reject at {target}: {subject}",
     ),
     (
         "guest.probes_changed",
         lambda fields: not fields.get("targets"),
-        "guest {label} is no longer probed",
+        "{label} is no longer probed",
     ),
     (
         "login.used",
@@ -241,7 +241,7 @@ def describe_audit_entry(line: AuditLogEntry, hosts: Mapping[str, str]) -> str:
     `hosts` maps member IDs to host names, because some entries contain only the ID.
     """
     member_id = str(line.fields.get("member_id", ""))
-    member = hosts.get(member_id) or f"member {member_id[:_SHORT_ID_LENGTH]}"
+    member = hosts.get(member_id) or f"host {member_id[:_SHORT_ID_LENGTH]}"
     fields = {**line.fields, "member": member, "actor": line.actor}
     sentence = ""
     template = TEMPLATES.get(line.event, "")

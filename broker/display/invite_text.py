@@ -5,7 +5,7 @@ from broker.wire.enrollment import InviteView
 
 def describe_invite(invite: InviteView) -> str:
     """Return the options that the invite was created with, or "" if it has none."""
-    replaces = "replaces its offline hosts" if invite.uses else "replaces the existing member"
+    replaces = "replaces its offline hosts" if invite.uses else "replaces the existing host"
     parts = (
         f"also {', '.join(invite.sans)}" if invite.sans else "",
         f"from {', '.join(invite.networks)}" if invite.networks else "",

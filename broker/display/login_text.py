@@ -9,7 +9,7 @@ from broker.wire.login import Person, RoleAccess
 
 HOSTS_SHOWN = 6
 PORT_CLOSED = (
-    "nobody can sign in through this node, because sign-in uses the ACME port, which is off; run "
+    "nobody can sign in through this host, because sign-in uses the ACME port, which is off; run "
     "certmesh acme enable, or certmesh login disable"
 )
 

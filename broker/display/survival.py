@@ -45,7 +45,7 @@ def describe(view: StatusView) -> Survival:
             f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
             f"cannot tell whether it would survive a failure of {primary}."
         )
-        return Survival(text, "plain", f"certmesh status{there}" if there else "")
+        return Survival(text, "plain", f"certmesh status, on {primary}" if there else "")
     # An unreachable standby does not know that it is, so it takes its turn like a ready one.
     successor = next((s for s in standbys if s.state in {"ready", "unreachable"}), None)
     if successor is None or successor.state != "ready":

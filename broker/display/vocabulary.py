@@ -75,7 +75,7 @@ STANDBYS: Table = {
     "ready": Label(
         "ready",
         "good",
-        "Its CA key is unlocked, its journal is current, and other nodes can connect to it.",
+        "Its CA key is unlocked, its journal is current, and other hosts can connect to it.",
     ),
     "nominated": Label("nominated", "warn", "It has not yet fetched the CA key and the journal."),
     "unreachable": Label(

@@ -47,8 +47,8 @@ def check_addresses_unused(
             last_seen_at = presence.seen_at if presence is not None else joined_at
             if other == enrollment.node.host or now - last_seen_at <= ADDRESS_RESERVATION_S:
                 raise NameNotAllowedError(
-                    f"{san!r} is the address of the member {other}",
-                    hint="a certificate for it could impersonate that member; wait "
+                    f"{san!r} is the address of the host {other}",
+                    hint="a certificate for it could impersonate that host; wait "
                     f"until {other} reports another address or has been offline for "
                     "an hour",
                 )

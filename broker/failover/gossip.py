@@ -51,7 +51,7 @@ def verify_journal_head(
     verifier = _get_ca_statement_verifier(failover)
     if verifier is None:
         raise ClaimRejectedError(
-            "cannot verify the journal head: this node has no issuing certificate"
+            "cannot verify the journal head: this host has no issuing certificate"
         )
     return verifier.verify_journal_head(signed).head
 
@@ -63,7 +63,7 @@ def verify_signed_member_name(
     verifier = _get_ca_statement_verifier(failover)
     if verifier is None:
         raise ClaimRejectedError(
-            "cannot verify the signed name: this node has no issuing certificate"
+            "cannot verify the signed name: this host has no issuing certificate"
         )
     return verifier.verify_host_name_statement(signed)
 
@@ -77,7 +77,7 @@ def verify_signed_renewal_authorization(
     """
     verifier = _get_ca_statement_verifier(failover)
     if verifier is None:
-        raise ClaimRejectedError("cannot verify the mandate: this node has no issuing certificate")
+        raise ClaimRejectedError("cannot verify the mandate: this host has no issuing certificate")
     return verifier.verify_renewal_authorization(signed)
 
 

@@ -159,7 +159,7 @@ def load_ssh_setup_for_node(home: Path) -> SSHSetup | None:
 def require_ssh_setup_for_node(home: Path) -> SSHSetup:
     """Return the installed setup, or raise `NotFoundError` unless it belongs to this node."""
     if (setup := load_ssh_setup_for_node(home)) is None:
-        raise NotFoundError(f"{SETUP_FILE} is missing or belongs to another node", hint=ENABLE_HINT)
+        raise NotFoundError(f"{SETUP_FILE} is missing or belongs to another host", hint=ENABLE_HINT)
     return setup
 
 

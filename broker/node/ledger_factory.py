@@ -177,7 +177,7 @@ def _check_belongs_to_mesh(ledger: Ledger, paths: Paths) -> None:
     if membership is None or mesh is None or membership.mesh_id == mesh.mesh_id:
         return
     raise ConflictError(
-        f"the database belongs to the mesh {mesh.name}, but this node belongs to "
+        f"the database belongs to the mesh {mesh.name}, but this host belongs to "
         f"{membership.mesh_name}",
         hint="set broker.database to a different database; each mesh needs its own",
     )
@@ -260,7 +260,7 @@ def _verify_shared_journal(ledger: Ledger, known: JournalHead | None) -> None:
     if verdict.first_bad is not None:
         raise LedgerDamagedError(
             f"the journal in the database is corrupt at row {verdict.first_bad}: {verdict.detail}",
-            hint="on another node: certmesh audit verify; then restore the database from a backup",
+            hint="on another host: certmesh audit verify; then restore the database from a backup",
         )
 
 

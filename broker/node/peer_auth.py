@@ -231,7 +231,7 @@ def _verify_peer_against_roster(
         guest = node.ledger.get_guest(peer.member_id) if node.get_mesh_row() is not None else None
         if guest is not None:
             raise errors.NotAMemberError(
-                f"{guest.label} is a guest, not a member of the mesh",
+                f"{guest.label} is a service or device, not a host",
                 hint=f"to enroll it as a node: certmesh invite create {guest.label}-node",
             )
         # A former primary may present a certificate that it issued before learning of its

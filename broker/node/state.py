@@ -417,7 +417,7 @@ class NodeState(Subsystem):
     def _require_membership(self) -> Membership:
         if self.membership is None:
             raise NoMeshError(
-                "this node belongs to no mesh",
+                "this host belongs to no mesh",
                 hint="run `certmesh init NAME` to create one, or `certmesh join INVITE`",
             )
         return self.membership

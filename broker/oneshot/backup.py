@@ -169,7 +169,7 @@ def _copy_backup_files(
     """Copy a consistent snapshot of the ledger, CA key directories and settings into `workdir`."""
     membership = read_membership(paths)
     if membership is None:
-        raise errors.NoMeshError("this node is not in a mesh", hint="certmesh status")
+        raise errors.NoMeshError("this host is not in a mesh", hint="certmesh status")
     copy_local_ledger(settings, paths, workdir / LEDGER)
     # Copy the archive after the ledger: rows are archived before they are deleted from the ledger.
     copy_archive(paths.ledger, workdir / ARCHIVE)
@@ -198,7 +198,7 @@ def _verify_ledger_copy(copy: Path, host: str) -> tuple[MeshRow, RolloverRow | N
         mesh = ledger.mesh()
         if mesh is None:
             raise errors.NoMeshError(
-                "this node has no roster", hint="back up the primary or a standby"
+                "this host has no roster", hint="back up the primary or a standby"
             )
         if mismatched := ledger.find_corrupt_derived_tables():
             raise errors.LedgerDamagedError(

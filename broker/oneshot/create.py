@@ -82,7 +82,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
     """
     if read_membership(paths) is not None:
         raise MeshExistsError(
-            "this node is already in a mesh", hint="to see which one, run: certmesh status"
+            "this host is already in a mesh", hint="to see which one, run: certmesh status"
         )
     check_mesh_name_is_dns_label(request.name)
     if len(normalize_text(request.passphrase)) < PASSPHRASE_LENGTH_MIN:

@@ -71,10 +71,10 @@ def destroy_mesh(paths: Paths, params: DestroyParams) -> DestroyResult:
     """
     membership = read_membership(paths)
     if membership is None:
-        raise errors.NoMeshError("this node is not in a mesh", hint="nothing was changed")
+        raise errors.NoMeshError("this host is not in a mesh", hint="nothing was changed")
     if params.mesh_name != membership.mesh_name:
         raise errors.ConflictError(
-            f"this node belongs to the mesh {membership.mesh_name}; nothing was changed",
+            f"this host belongs to the mesh {membership.mesh_name}; nothing was changed",
             hint=f"to destroy it: --mesh {membership.mesh_name}",
         )
     try:
@@ -160,7 +160,7 @@ def _require_primary_is_sole_key_holder(ledger: Ledger, membership: Membership) 
     if ledger.mesh() is None or phase not in PRIMARY_PHASES:
         raise errors.NotPrimaryError(
             f"{membership.host} is not the primary of {membership.mesh_name}; nothing was changed",
-            hint="run this on the primary; to remove only this member, run: certmesh leave",
+            hint="run this on the primary; to remove only this host, run: certmesh leave",
         )
     others = [row.host for row in ledger.list_ca_key_holders() if row.host != membership.host]
     if others:

@@ -76,7 +76,7 @@ class RenewalAtExpiryDrill(FailoverDrill):
             except MeshError as error:
                 failures.append(f"{member.host}: {error.detail}")
         if not count:
-            raise NoMeshError("no member has a certificate yet", hint="certmesh status")
+            raise NoMeshError("no host has a certificate yet", hint="certmesh status")
         _require_no_failures(failures, count)
         return CheckResult(
             "ok",

@@ -127,7 +127,7 @@ class FailoverDrill:
     def _copy_ledger_and_ca_files(self) -> CheckResult:
         self._membership = read_membership(self._paths)
         if self._membership is None:
-            raise NoMeshError("this node is not in a mesh", hint="certmesh status")
+            raise NoMeshError("this host is not in a mesh", hint="certmesh status")
         size = copy_local_ledger(self._settings, self._paths, self._workdir / "ledger.db")
         files = copy_ca_key_directory(self._paths.authority, self._workdir / "ca")
         keys = f"and {files} CA files" if files else ("but no CA files, because this node has none")
@@ -157,7 +157,7 @@ class FailoverDrill:
         vault = load_ca_key_directory(self._workdir / "ca")
         if vault is None:
             raise NoMeshError(
-                "this node does not have the CA key",
+                "this host does not have the CA key",
                 hint="run the drill on the primary or a standby",
             )
         pins = {
@@ -279,7 +279,7 @@ class FailoverDrill:
         ]
         others = [row for row in certified if row.host != self._get_copied_membership().host]
         if not certified:
-            raise NoMeshError("no member has a certificate yet", hint="certmesh status")
+            raise NoMeshError("no host has a certificate yet", hint="certmesh status")
         return (others or certified)[0]
 
     def _get_copied_ledger(self) -> Ledger:
@@ -294,6 +294,6 @@ class FailoverDrill:
         mesh = self._get_copied_ledger().mesh()
         if mesh is None:
             raise NoMeshError(
-                "this node has no roster", hint="run the drill on the primary or a standby"
+                "this host has no roster", hint="run the drill on the primary or a standby"
             )
         return mesh

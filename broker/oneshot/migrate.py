@@ -96,7 +96,7 @@ def _plan_migration(
     """Check that the migration is possible; return the host name and the new settings."""
     membership = read_membership(paths)
     if membership is None:
-        raise NoMeshError("this node is not in a mesh", hint="nothing was changed")
+        raise NoMeshError("this host is not in a mesh", hint="nothing was changed")
     if params.database == settings.broker.database:
         raise ConflictError("the ledger is already stored there", hint="certmesh config show")
     if params.database and settings.broker.database:
@@ -116,7 +116,7 @@ def _require_ledger_file_exists(paths: Paths) -> None:
 def _require_no_unreplicated_entries(source: Ledger) -> None:
     if source.count_unreplicated_entries():
         raise ConflictError(
-            "this node has journal rows that the primary has not merged yet",
+            "this host has journal rows that the primary has not merged yet",
             hint="start the node, wait until `certmesh standby list` shows no lag, then try again",
         )
 

@@ -16,7 +16,7 @@ def run_mesh_options_command(settings: Settings, paths: Paths) -> int:
         with read_local_ledger(settings, paths) as rows:
             options = read_mesh_options(rows)
         if options is None:
-            raise NoMeshError("this node has not copied the journal yet", hint="certmesh status")
+            raise NoMeshError("this host has not copied the journal yet", hint="certmesh status")
         return options
 
     return run_json_command(run)

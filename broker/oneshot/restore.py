@@ -116,7 +116,7 @@ def restore_backup(
     """
     if not params.verify_only and read_membership(paths) is not None:
         raise errors.MeshExistsError(
-            "cannot restore: this node is already in a mesh",
+            "cannot restore: this host is already in a mesh",
             hint="use a different --home, or destroy the mesh first: certmesh ca destroy",
         )
     signed, header = _read_verified_header(

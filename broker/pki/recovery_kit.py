@@ -64,7 +64,7 @@ def parse_recovery_secret(text: str) -> bytes:
     candidates = [run for run in letters if len(run) == SECRET_CHARACTERS + GROUP_CHARACTERS]
     if not candidates:
         raise BadPassphraseError(
-            "no recovery secret found: expected fourteen groups of four letters and digits",
+            "no recovery kit found: expected fourteen groups of four letters and digits",
             hint="enter the lines below `secret` in the printed recovery kit",
         )
     for run in candidates:
@@ -72,7 +72,7 @@ def parse_recovery_secret(text: str) -> bytes:
         if secret is not None:
             return secret
     raise BadPassphraseError(
-        "the recovery secret contains a typo: its checksum does not match",
+        "the recovery kit contains a typo: its checksum does not match",
         hint="compare it with the printed kit, group by group; nothing was changed",
     )
 

@@ -258,7 +258,7 @@ _SECRET_DESCRIPTIONS: dict[str, str] = {
     "systemd": "systemd credential",
     "totp": "TOTP slot's secret file",
     "peer": "peer's key share",
-    "recovery": "recovery secret",
+    "recovery": "recovery kit",
 }
 
 
@@ -313,7 +313,7 @@ def decrypt_root_key_with_recovery_kit(sealed: SealedKeys, secret: bytes) -> byt
             if opened is not None:
                 return opened
     raise BadPassphraseError(
-        "the recovery secret does not unlock this CA's root key",
+        "the recovery kit does not unlock this CA's root key",
         hint="use the passphrase, or the recovery kit that was printed when the mesh was created",
     )
 

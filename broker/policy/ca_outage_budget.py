@@ -52,7 +52,7 @@ def suggest_settings(policy: Policy) -> str:
     first, *others = _suggest_for_budget(policy)
     alternatives = f" (or {', or '.join(others)})" if others else ""
     return (
-        f"a member that renews on time keeps working for only "
+        f"a host that renews on time keeps working for only "
         f"{duration.format_duration_floor(plan_s)} "
         f"without a CA, but outage_budget is {duration.format_duration_floor(budget_s)}: "
         f"{POLICY_SET_COMMAND} "

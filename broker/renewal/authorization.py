@@ -100,7 +100,7 @@ def _verify_renewal_delegation(
             f"the certificate of {peer.host} has expired", hint="renew it on that host"
         )
     if renewal.node.membership is None:
-        raise errors.NoMeshError("this node belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
     statement = verify_signed_renewal_authorization(renewal.failover, mandate)
     if not _is_delegation_issued_to_peer(statement, peer):
         raise errors.ForbiddenError(
@@ -113,8 +113,7 @@ def _verify_renewal_delegation(
     if statement.expires_at + CLOCK_SKEW_S_MAX < caller.now:
         raise errors.ForbiddenError(
             f"the mandate of {peer.host} has expired",
-            hint="request the work again; if the mandate is new, compare the clocks of "
-            "CA and member",
+            hint="request the work again; if the mandate is new, compare the clocks of CA and host",
         )
     return statement
 
@@ -197,7 +196,7 @@ def require_proof_member_created_csr(
     except (ValueError, InvalidSignature):
         raise errors.BadCredentialError(
             f"{member.host} did not prove that it created this CSR",
-            hint="a remote worker must relay the member's proof; older releases do not send one",
+            hint="a remote worker must relay the host's proof; older releases do not send one",
         ) from None
 
 
@@ -218,7 +217,7 @@ def _verify_member_created_csr(
     if record[0].member_id != member.member_id or record[
         1
     ].serial not in get_member_newest_and_served_serials(renewal, member):
-        raise ValueError("not a certificate that this member holds")
+        raise ValueError("not a certificate that this host holds")
 
     statement = build_rekey_proof_statement(mesh_id, proof.leaf, csr)
     get_p256_public_key(leaf).verify(proof.signature, statement, _ECDSA)

@@ -53,7 +53,7 @@ def record_deployment_report(
     core = renewal.core
     record = renewal.ledger.certificate(report[0])
     if record is None or record[0].member_id != member_id:
-        raise NotFoundError("this serial was not issued to this member")
+        raise NotFoundError("this serial was not issued to this host")
     member, certificate = record
     latest = ServedCertificateReport(
         *(report[0], report[1], _strip_change_count_suffix(report[2][:DETAIL_LENGTH_MAX])),

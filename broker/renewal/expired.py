@@ -189,7 +189,7 @@ def _reject_csr_for_old_host_name(member: MemberRow, csr: bytes) -> None:
     name = parse_csr(csr).common_name
     if name and name != member.host and name not in member.sans:
         raise errors.ConflictError(
-            f"the CSR is for {name!r}, but that member is now named {member.host}",
+            f"the CSR is for {name!r}, but that host is now named {member.host}",
             hint=_format_rejoin_instructions(member.host),
         )
 

@@ -57,7 +57,7 @@ def renew_certificate_for_work_lease(
         case _:
             raise errors.ForbiddenError("this lease is not for a renewal at this broker")
     if member is None or member.state != "active":
-        raise errors.NotAMemberError("the member was revoked during the renewal")
+        raise errors.NotAMemberError("the host was revoked during the renewal")
     authorization.require_proof_member_created_csr(renewal, caller, member, request)
     csr = parse_csr(request.csr)
     if serial and member.current_serial != serial:
@@ -236,7 +236,7 @@ def force_own_certificate_renewal(
         ClockSkewError: This node is the primary and its clock is too far off to sign.
     """
     if renewal.node.membership is None:
-        raise errors.NoMeshError("this node belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
     if renewal.node.role == "primary":
         issue.check_clock_accurate_enough_to_sign(renewal.authority, caller)
     rate_limit.enforce_own_renewal_rate_limit(renewal, caller)
@@ -278,7 +278,7 @@ def start_hook_test(
         UnavailableError: No renewal worker is running.
     """
     if renewal.node.membership is None:
-        raise errors.NoMeshError("this node belongs to no mesh", hint="certmesh join INVITE")
+        raise errors.NoMeshError("this host belongs to no mesh", hint="certmesh join INVITE")
     if not renewal.processes.workers.has_live_worker(Service.RENEWAL):
         raise errors.UnavailableError(
             "no renewal process is running, so hooks cannot run", hint="certmesh ps"

@@ -145,7 +145,7 @@ def _decode(envelope: bytes) -> Request:
         raise errors.ForbiddenError(f"{call.request.__struct_config__.tag} may not be forwarded")
     # Decoding drops unknown fields, and one from a newer release could restrict the request.
     if codec.encode(call)[1] != envelope:
-        raise errors.ForbiddenError("the two nodes do not run the same release")
+        raise errors.ForbiddenError("the two hosts do not run the same release")
     return call.request
 
 

@@ -172,7 +172,7 @@ def append_replicated_journal_page(
     """
     leader = replication.node.get_remote_primary_endpoint()
     if replication.node.role != "standby" or leader is None or request.source != leader.host:
-        raise errors.NotPrimaryError(f"{request.source} is not the primary that this node follows")
+        raise errors.NotPrimaryError(f"{request.source} is not the primary that this host follows")
     if replication.rejecting_since_ms is None:
         replication.rejecting_since_ms = caller.now_ms  # cleared below, unless something raises
     page = pages.decompress_journal_page(request.page)
@@ -313,7 +313,7 @@ def _set_aside_divergent_entries(
     if election.highest_term <= own_term:
         raise errors.ForkedError(
             f"the journals differ at row {after.sequence + 1} within term {own_term}",
-            hint="two nodes wrote in the same term; run this on both: certmesh audit verify",
+            hint="two hosts wrote in the same term; run this on both: certmesh audit verify",
         )
     orphaned = batch.truncate_journal_and_set_aside_entries(after)
     log(EventName.ROSTER_FORKED, after=after.sequence, orphaned=orphaned, term=own_term)

@@ -118,17 +118,17 @@ def install_received_ca_key(
         node.get_remote_primary_endpoint(),
     )
     if membership is None or leader is None or request.source != leader.host:
-        raise NotPrimaryError(f"{request.source} is not the primary that this node follows")
+        raise NotPrimaryError(f"{request.source} is not the primary that this host follows")
     if key is None:
         raise KeyRejectedError(
-            "this node did not request a CA key", hint="the request is retried automatically"
+            "this host did not request a CA key", hint="the request is retried automatically"
         )
     replication.transfer = None  # each ephemeral key is used at most once
     receiver_fingerprint = _read_node_certificate_fingerprint(replication)
     package = request.package
     if package.term != node.term:
         raise KeyRejectedError(
-            f"the key package is from term {package.term}, but this node is in term {node.term}"
+            f"the key package is from term {package.term}, but this host is in term {node.term}"
         )
     binding = key_transfer.KeyTransferContext(
         membership.mesh_id, package.giver, receiver_fingerprint, package.term
@@ -154,7 +154,7 @@ def install_received_ca_key(
         # Installed before the rollover row arrives, this vault would be treated as one to roll
         # back.
         raise KeyRejectedError(
-            "the next CA is already active, but this node has not replicated the switch yet",
+            "the next CA is already active, but this host has not replicated the switch yet",
             hint=AWAITING_ROW_HINT,
         )
     unattended = replication.settings.standby.unattended and material.unattended
@@ -219,4 +219,4 @@ def _read_node_certificate_fingerprint(replication: ReplicationState) -> str:
     try:
         return compute_sha256_fingerprint(pem_to_der(live.read_text(encoding="ascii")))
     except (OSError, UnicodeDecodeError):
-        raise ConflictError("this node does not have a certificate", retry_after_ms=1000) from None
+        raise ConflictError("this host does not have a certificate", retry_after_ms=1000) from None

@@ -177,7 +177,7 @@ def trigger_roster_sync(
 ) -> Ack:
     """Wake the roster-sync worker."""
     if replication.node.role == "primary":
-        raise ConflictError("this node is the primary and has no node to sync from")
+        raise ConflictError("this host is the primary and has no node to sync from")
     batch.publish(RosterSyncRequested())
     return Ack()
 

@@ -68,7 +68,7 @@ def verify_and_install_trust_bundle(
     node = roster.node
     membership = node.membership
     if membership is None:
-        raise NoMeshError("this node belongs to no mesh")
+        raise NoMeshError("this host belongs to no mesh")
     body = trust.verify_trust_bundle_from_peer(roster.authority, request.bundle, caller.now)
     if node.role == "member":
         _reject_bundle_from_retired_ca(body, trust.read_from_membership(membership))
@@ -112,7 +112,7 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
     other = by_pin.get(body.pin)
     if other is not None and not is_newer_certificate(other, anchors.pinned):
         raise BundleRejectedError(
-            "the bundle is signed by a CA that this node has already replaced",
+            "the bundle is signed by a CA that this host has already replaced",
             hint="the primary missed the CA switch; check there: certmesh ca rollover status",
         )
 
@@ -135,7 +135,7 @@ def get_public_mesh_info(
     node = roster.node
     membership = node.membership
     if membership is None:
-        raise NoMeshError("this node belongs to no mesh")
+        raise NoMeshError("this host belongs to no mesh")
     mesh = node.get_mesh_row()
     return enrollment.PublicMeshInfoReply(
         mesh_id=membership.mesh_id,
@@ -158,7 +158,7 @@ def _check_offered_bundle_is_newer(
     new = (offered.head.term, offered.bundle_sequence)
     if new < old:
         raise BundleRejectedError(
-            f"{source} offered bundle {new}, but this node already has {old}",
+            f"{source} offered bundle {new}, but this host already has {old}",
             hint="an old copy is being replayed, or the primary was restored from a backup",
         )
     if new == old and _get_comparable_bundle_fields(installed) != _get_comparable_bundle_fields(
@@ -166,7 +166,7 @@ def _check_offered_bundle_is_newer(
     ):
         raise BundleRejectedError(
             f"{source} offered bundle {new} with different content than the installed one",
-            hint="two primaries may have signed in the same term; on each CA node run "
+            hint="two primaries may have signed in the same term; on each CA host run "
             "certmesh status",
         )
     return new > old

@@ -239,7 +239,7 @@ def unblock_revoked_host_name(
         raise errors.ConflictError(f"{host} is an active member and does not need to be reinstated")
     if roster.ledger.find_latest_member_by_host(host) is None:
         raise errors.ConflictError(
-            f"no member has ever been named {host!r}", hint="certmesh member list"
+            f"no host has ever been named {host!r}", hint="certmesh member list"
         )
     revocation = roster.ledger.find_revocation_blocking_host_name(host)
     if revocation is None:
@@ -365,7 +365,7 @@ def _apply_san_changes(member: MemberRow, request: wire.ChangeMemberSANs) -> tup
     add, remove = map(canonicalize_sans, (request.add, request.remove))
     if member.endpoint.server_name in remove:
         raise errors.ConflictError(
-            f"cannot remove {member.endpoint.server_name}: other nodes use it to reach "
+            f"cannot remove {member.endpoint.server_name}: other hosts use it to reach "
             f"{member.host}",
             hint=f"certmesh member rename {member.host} NEW",
         )
@@ -395,7 +395,7 @@ def _reject_key_holder_rename(member: MemberRow) -> None:
 
 def _check_host_name_free(roster: RosterState, member: MemberRow, new: str) -> None:
     if new == member.host:
-        raise errors.ConflictError(f"the member is already named {new}", already=True)
+        raise errors.ConflictError(f"the host is already named {new}", already=True)
     if roster.ledger.member_by_host(new) is not None:
         raise errors.ConflictError(f"{new} is an active member", hint="choose another name")
     if roster.ledger.find_revocation_blocking_host_name(new) is not None:

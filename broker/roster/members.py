@@ -308,5 +308,5 @@ def _get_member_by_host_or_raise(roster: RosterState, host: str) -> MemberRow:
             show = guest_text.format_command(roster.ledger, guest, "show")
             revoke = guest_text.format_command(roster.ledger, guest, "revoke")
             hint = f"that is the {guest_text.describe(roster.ledger, guest)}: {show}, or {revoke}"
-        raise NotFoundError(f"no member named {host!r}", hint=hint)
+        raise NotFoundError(f"no host named {host!r}", hint=hint)
     return member

@@ -32,7 +32,7 @@ def get_ca_certificates_and_crls(
     """Return the root, the issuing certificate and the CRLs, omitting CRLs that are too large."""
     membership = roster.node.membership
     if membership is None:
-        raise errors.NoMeshError("this node belongs to no mesh")
+        raise errors.NoMeshError("this host belongs to no mesh")
     issuing, anchors = (
         crl.get_issuing_certificate_der(roster.authority),
         trust.read_from_membership(membership),
@@ -106,7 +106,7 @@ def install_crl(
     """
     membership = roster.node.membership
     if membership is None:
-        raise errors.NoMeshError("this node belongs to no mesh")
+        raise errors.NoMeshError("this host belongs to no mesh")
     received, roster.partial_crls = roster.partial_crls, b""
     if request.after > len(received):
         raise errors.MalformedMessageError("a part of the revocation lists arrived out of order")

@@ -59,7 +59,7 @@ def compare_dns_records(
                 ),
             )
     for address in sorted(resolved.difference(*holder_addresses.values())):
-        detail = f"{name} also resolves to {address}, which is not a CA node"
+        detail = f"{name} also resolves to {address}, which is not a CA host"
         yield (
             detail,
             f"remove {format_address_record(name, address)} from your DNS server or /etc/hosts",
@@ -68,7 +68,7 @@ def compare_dns_records(
 
 def format_enable_acme_hint(port: int) -> str:
     """Return a hint that explains how to enable the ACME endpoint on a node."""
-    hint = "on that node: certmesh acme enable"
+    hint = "on that host: certmesh acme enable"
     return hint if port in {0, DEFAULT_ACME_PORT} else f"{hint} --port {port}"
 
 

@@ -25,7 +25,7 @@ Verifier = Literal["nodes", "key_holders", "proxies", "ssh", "ssh_clients"]
 NODES_WAIT_MS = 4_000
 HOSTS_SHOWN = 20
 _NOUNS = {
-    "nodes": "node",
+    "nodes": "host",
     "key_holders": "key holder",
     "ssh": "SSH server",
     "ssh_clients": "SSH client",
@@ -171,7 +171,7 @@ class Report:
         for host in view.unmerged:
             self._ctx.screen.print_note(
                 f"the former primary {host} may have granted access that it did not replicate; "
-                "if that node returns, repeat this command"
+                "if that host returns, repeat this command"
             )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in view.access:

@@ -53,7 +53,7 @@ def check_ca_expiry_and_lock_state(node: DoctorContext) -> Iterator[Finding]:
         yield Finding(NAME, "fail", f"{ca_dir} is corrupt: {error}", "docs/recovery.md")
         return
     if not expiries:
-        yield Finding(NAME, "skip", "this node has no CA certificate yet")
+        yield Finding(NAME, "skip", "this host has no CA certificate yet")
         return
     is_locked = node.status is not None and node.status.node.ca == "locked"
     issuing, *roots = expiries
@@ -79,7 +79,7 @@ def build_ca_expiry_and_lock_findings(
         renew_hint = f"certmesh ca renew, on {authority.root_key_host}"
     if authority.is_locked:
         yield Finding(
-            NAME, "fail", "the CA key is locked on this node, so it cannot sign", unlock_command
+            NAME, "fail", "the CA key is locked on this host, so it cannot sign", unlock_command
         )
     if authority.not_after <= now:
         yield Finding(
@@ -89,7 +89,7 @@ def build_ca_expiry_and_lock_findings(
         yield Finding(NAME, "warn", remaining, renew_hint)
     elif not authority.is_locked:
         yield Finding(
-            NAME, "ok", f"{remaining}{', CA key is on this node' if authority.is_holder else ''}"
+            NAME, "ok", f"{remaining}{', CA key is on this host' if authority.is_holder else ''}"
         )
 
 

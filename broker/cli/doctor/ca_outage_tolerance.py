@@ -22,7 +22,7 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
     """Check the expiry of the certificate, chain and CRL files that services read."""
     if node.status is not None and node.status.node.put_out:
         yield Finding(
-            NAME, "skip", "this node is no longer a member, so its certificate is not accepted"
+            NAME, "skip", "this host is no longer a member, so its certificate is not accepted"
         )
         return
     live, crl_file = node.live_certificate_dir, node.paths.trust / "crl.pem"
@@ -32,7 +32,7 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
     try:
         expiries = _read_expiry_dates(live, crl_file)
     except PARSE_ERRORS as error:
-        yield Finding(NAME, "fail", f"cannot parse this node's certificate or CRL files: {error}")
+        yield Finding(NAME, "fail", f"cannot parse this host's certificate or CRL files: {error}")
         return
     holder = ""
     for entry in node.status.deployments if node.status else ():

@@ -32,7 +32,7 @@ def evaluate_membership(
     node = view.node
     if node.put_out:
         rejoin_hint = comeback(node.host, node.put_out, node.put_out_reason, format_command)
-        yield Finding(MESH, "fail", f"this node is no longer a member: {node.put_out}", rejoin_hint)
+        yield Finding(MESH, "fail", f"this host is no longer a member: {node.put_out}", rejoin_hint)
     if node.held:
         yield Finding(MESH, "fail", node.held)
 
@@ -46,7 +46,7 @@ def evaluate_host_name_mismatch(view: StatusView, hostname: str) -> Iterator[Fin
         or hostname in (host, host.partition(".")[0])
     ):
         return
-    detail = f"the member name is {host}, but the host name is {hostname}"
+    detail = f"its name in the mesh is {host}, but its hostname is {hostname}"
     hint = f"if this is unintended, run on the primary: certmesh member rename {host} {hostname}"
     yield Finding("name", "skip", detail, hint)
 
@@ -77,7 +77,7 @@ def evaluate_key_holder_reachability(
             join_host_port(address, endpoint.mesh_port) for address in endpoint.addresses
         )
         detail = (
-            f"{endpoint.host} is unreachable at {addresses}: this node cannot reach the CA while "
+            f"{endpoint.host} is unreachable at {addresses}: this host cannot reach the CA while "
             f"{endpoint.host} is primary"
         )
         hint = (
@@ -93,7 +93,7 @@ def evaluate_key_holder_reachability(
 def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Iterator[Finding]:
     """Yield the readiness of the standbys. `nominate_command` is the hint if there are none."""
     if view.node.mesh is None:
-        yield Finding(STANDBY, "skip", "this node is not a member of any mesh")
+        yield Finding(STANDBY, "skip", "this host is not a member of any mesh")
     elif not standby_text.list_standbys(view.standbys):
         yield Finding(
             STANDBY,
@@ -147,16 +147,16 @@ def evaluate_peer_discovery(view: PeersView, *, mdns: bool) -> Iterator[Finding]
     if not mdns:
         yield Finding(DISCOVERY, "skip", "mDNS is disabled ([discovery] mdns)")
     elif view.hints:
-        yield Finding(DISCOVERY, "ok", f"mDNS found {format_count(len(view.hints), 'node')}")
+        yield Finding(DISCOVERY, "ok", f"mDNS found {format_count(len(view.hints), 'host')}")
     elif reached and all(report.role != "primary" for report in reports):
         yield Finding(
-            DISCOVERY, "skip", "only the primary announces itself, and this node is the primary"
+            DISCOVERY, "skip", "only the primary announces itself, and this host is the primary"
         )
     elif reached:
         detail = (
-            f"mDNS found no nodes, but {abbreviate_list(reached)} is reachable at its known address"
+            f"mDNS found no hosts, but {abbreviate_list(reached)} is reachable at its known address"
         )
         hint = "allow multicast on UDP port 5353; mDNS is needed only if addresses change"
         yield Finding(DISCOVERY, "warn", detail, hint)
     elif not unreachable:
-        yield Finding(DISCOVERY, "skip", "not checked: no other CA node was contacted")
+        yield Finding(DISCOVERY, "skip", "not checked: no other CA host was contacted")

@@ -17,7 +17,7 @@ HINT = "run certmesh down, then restore a backup (see docs/recovery.md)"
 def check_ledger_hash_chain(node: DoctorContext) -> Iterator[Finding]:
     """Verify the ledger. This is safe while the broker is running."""
     if node.membership is None:
-        yield Finding(NAME, "skip", "this node is not a member of any mesh")
+        yield Finding(NAME, "skip", "this host is not a member of any mesh")
     elif node.settings_error is not None:
         yield Finding(NAME, "skip", "fix the settings first")
     elif _has_never_started(node):

@@ -10,16 +10,16 @@ from broker.runtime.heap_sharing import HeapSharing
 
 NAME = "memory"
 _DESCRIPTIONS: dict[HeapSharing | None, tuple[State, str]] = {
-    HeapSharing.ACTIVE: ("ok", "heap sharing is active"),
-    HeapSharing.PARTIAL: ("ok", "heap sharing is partial; Python 3.12 and 3.13 need less memory"),
-    HeapSharing.DISABLED: ("skip", "heap sharing is off: pool.share_memory is false"),
-    HeapSharing.UNSUPPORTED: ("skip", "heap sharing is off: it needs 64-bit Python 3.11 to 3.13"),
-    HeapSharing.SELF_CHECK_FAILED: ("skip", "heap sharing is off: Python failed the self-check"),
+    HeapSharing.ACTIVE: ("ok", "memory sharing is active"),
+    HeapSharing.PARTIAL: ("ok", "memory sharing is partial; Python 3.12 and 3.13 need less"),
+    HeapSharing.DISABLED: ("skip", "memory sharing is off: pool.share_memory is false"),
+    HeapSharing.UNSUPPORTED: ("skip", "memory sharing is off: it needs 64-bit Python 3.11 to 3.13"),
+    HeapSharing.SELF_CHECK_FAILED: ("skip", "memory sharing is off: Python failed the self-check"),
     HeapSharing.NOT_PRELOADED: (
         "skip",
-        "heap sharing is off: PYTHONPATH is set, or a program could not be imported",
+        "memory sharing is off: PYTHONPATH is set, or a program could not be imported",
     ),
-    None: ("skip", "heap sharing is off: the running supervisord does not support it"),
+    None: ("skip", "memory sharing is off: the running supervisord does not support it"),
 }
 
 
@@ -36,7 +36,7 @@ def check_heap_sharing(node: DoctorContext) -> Iterator[Finding]:
         detail = "pool.share_memory has changed since the node started"
         yield Finding(NAME, "warn", detail, node.format_command("restart"))
     elif sharing is HeapSharing.OUTDATED:
-        detail = "heap sharing is off for programs that restarted after Python or a library changed"
+        detail = "memory sharing is off for programs restarted after Python or a library changed"
         hint = f"{node.format_command('down')} && {node.format_command('up')}"
         yield Finding(NAME, "skip", detail, hint)
     else:

@@ -212,7 +212,7 @@ def evaluate_external_addresses(
     """
     if unreachable:
         detail = (
-            f"this node advertises {abbreviate_list(external)} but is unreachable at "
+            f"this host advertises {abbreviate_list(external)} but is unreachable at "
             f"{abbreviate_list(unreachable)}"
         )
         hint = (
@@ -221,7 +221,7 @@ def evaluate_external_addresses(
         )
         yield Finding(ADDRESSES, "warn", detail, hint)
     elif external and should_listen:
-        yield Finding(ADDRESSES, "ok", f"this node is reachable at {abbreviate_list(external)}")
+        yield Finding(ADDRESSES, "ok", f"this host is reachable at {abbreviate_list(external)}")
     elif external:
         yield Finding(
             ADDRESSES,
@@ -237,7 +237,7 @@ def evaluate_address_family(
     if advertised or not detected:
         return
     detail = (
-        "this node is unreachable: it listens only on IPv4, but the host's addresses are "
+        "this host is unreachable: it listens only on IPv4, but its addresses are "
         f"{abbreviate_list(detected)}"
     )
     hint = (

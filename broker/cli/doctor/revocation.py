@@ -34,7 +34,7 @@ SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
     "old": (
         "fail",
         "enforces an outdated CRL and accepts recently revoked certificates",
-        "see why this node has not fetched the CRL: certmesh logs roster-sync",
+        "see why this host has not fetched the CRL: certmesh logs roster-sync",
     ),
     "none": (
         "fail",

@@ -38,7 +38,7 @@ def _check_updates(node: DoctorContext, setup: SSHSetup) -> Iterator[Finding]:
     view = node.call(GetSSHTrust()) if node.status is not None else None
     pins += view.list_mesh_pins() if view else ()
     if node.membership is None or not setup.belongs_to(node.membership.mesh_id, pins):
-        detail = "OpenSSH trusts the CA of a mesh that this node is not in"
+        detail = "OpenSSH trusts the CA of a mesh that this host is not in"
         yield Finding(NAME, "fail", detail, openssh.DISABLE_HINT)
     elif node.status is not None and node.status.node.put_out:
         detail = "OpenSSH trusts the CA of a mesh that sends this host no more revocations"
@@ -73,7 +73,7 @@ def _check_server(setup: SSHSetup, recorded: SSHServer, *, is_root: bool) -> Ite
             yield Finding(NAME, "warn", error.detail, error.hint)
     key = " ".join(openssh.read_file(Path(recorded.host_key)).decode(errors="replace").split()[:2])
     if key and all(proof.public_key != key for proof in recorded.proofs):
-        detail = f"revoking this member would leave the key in {recorded.host_key} valid"
+        detail = f"revoking this host would leave the key in {recorded.host_key} valid"
         yield Finding(NAME, "warn", detail, openssh.ENABLE_HINT)
     certificate = openssh.read_file(openssh.HOST_CERTIFICATE).decode(errors="replace")
     for endpoint in endpoints if recorded.host_key else ():

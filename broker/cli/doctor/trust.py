@@ -14,7 +14,7 @@ NAME = "trust stores"
 def check_trust_stores(node: DoctorContext) -> Iterator[Finding]:
     """Inspect every trust store that `certmesh trust` supports."""
     if node.membership is None:
-        yield Finding(NAME, "skip", "this node has no root certificate yet")
+        yield Finding(NAME, "skip", "this host has no root certificate yet")
         return
     anchors = get_trust_anchors(node.membership)
     statuses = [

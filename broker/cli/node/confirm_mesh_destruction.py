@@ -41,7 +41,7 @@ def confirm_mesh_name(ctx: CLIContext, entered: str, mesh_name: str) -> str:
         entered = str(click.prompt("Name of the mesh to destroy", err=True))
     if entered != mesh_name:
         raise ConflictError(
-            f"this node belongs to the mesh {mesh_name}, not {escape_for_terminal(entered)}; "
+            f"this host belongs to the mesh {mesh_name}, not {escape_for_terminal(entered)}; "
             "nothing was changed",
             hint="certmesh ca show",
         )

@@ -28,7 +28,7 @@ from broker.settings.values import parse_new_setting
 
 PRIVATE_UMASK = 0o077
 HEADER = """\
-# certmesh settings for this node. Only values that differ from the defaults appear here.
+# certmesh settings for this host. Only values that differ from the defaults appear here.
 # `certmesh config show` prints all values; `certmesh config schema` lists the valid keys.
 # Durations need a unit: "90s", "5m", "12h", "30d". Unknown keys are errors.
 """
@@ -157,7 +157,7 @@ def check_not_enrolled(home: Path) -> None:
         reset_hint = (
             f"to destroy that mesh and start over, run {command} ca destroy, then retry"
             if paths.authority.exists()
-            else f"if that mesh no longer accepts this node, run {command} join --again INVITE"
+            else f"if that mesh no longer accepts this host, run {command} join --again INVITE"
         )
         raise MeshExistsError(
             f"the node in {home} already belongs to a mesh; nothing was changed",

@@ -74,7 +74,7 @@ def add_node_options(command: Decorated) -> Decorated:
                 "--mesh-port",
                 type=click.IntRange(1, 65535),
                 default=None,
-                help=f"Port for traffic between members (default: {MESH_PORT}).",
+                help=f"Port for traffic between hosts (default: {MESH_PORT}).",
             ),
             click.option(
                 "--setting",

@@ -35,7 +35,7 @@ def wait_for_takeover_and_print_result(ctx: CLIContext, api: APIClient, successo
     )
     if new_primary:
         ctx.screen.print_note(
-            f"{new_primary} is now the primary; to make this node primary again: "
+            f"{new_primary} is now the primary; to make this host primary again: "
             f"{ctx.format_command('ca unlock')}, then {ctx.format_command('standby promote')}"
         )
     else:
@@ -56,7 +56,7 @@ def print_other_node_is_primary_note(ctx: CLIContext, api: APIClient) -> None:
     is_answering = any(line.state == "primary" and line.ca == "unlocked" for line in view.lines)
     if view.phase == "following" and is_answering:
         ctx.screen.print_note(
-            f"this node is a standby, and {view.primary} is the primary; to swap roles: "
+            f"this host is a standby, and {view.primary} is the primary; to swap roles: "
             f"{ctx.format_command('standby promote')}"
         )
 

@@ -102,7 +102,7 @@ def _check_readiness_via_api(
     if gateway is not None and closed_ports:
         return NodeReadiness(f"the mesh port {closed_ports[0]}", len(programs), locked, gateway.log)
     if node.expires_at is None and _is_awaiting_first_renewal_check(local_workers):
-        return NodeReadiness("the check of this node's certificate", len(programs), locked)
+        return NodeReadiness("the check of this host's certificate", len(programs), locked)
     return NodeReadiness("", len(programs), locked)
 
 

@@ -33,7 +33,7 @@ _EDGE = re.compile(r"(?<=[\n{},])|(?=[{},])")
 _VALUE_END = re.compile(r"\S(?=[ \t]*(?:[#,}\r\n]|\Z))")
 COLUMNS = 96
 HEADER = """\
-# certmesh settings for this node. Each commented-out key shows its default value;
+# certmesh settings for this host. Each commented-out key shows its default value;
 # remove the "# " to change it. Durations need a unit: "90s", "5m", "12h", "30d".
 # Unknown keys are errors; `certmesh config validate` reports them.
 """

@@ -29,12 +29,12 @@ from broker.wire.sharing import (
 )
 
 APPLY_TIMEOUT_MS = 60_000
-LOCAL_HINT = "to change only this node, add --local"
+LOCAL_HINT = "to change only this host, add --local"
 CANNOT_SHARE_NOW = (ConflictError, NotPrimaryError)
 """The errors if a key holder runs an older release, or the primary cannot be reached."""
 
 local_option = click.option(
-    "--local", is_flag=True, help="Change only this node. Its own setting overrides the mesh's."
+    "--local", is_flag=True, help="Change only this host. Its own setting overrides the mesh's."
 )
 
 
@@ -53,7 +53,7 @@ class Outcome(msgspec.Struct, frozen=True):
     @property
     def scope(self) -> str:
         """Where the change applies, for a sentence."""
-        return "on every key holder" if self.holders else "on this node"
+        return "on every key holder" if self.holders else "on this host"
 
 
 def change(ctx: CLIContext, name: str, values: Mapping[str, object], *, local: bool) -> Outcome:
@@ -93,7 +93,7 @@ def raise_unless_set_locally(
     is_repeat = values.get(switch) and values[switch] == read_own_values(ctx, feature).get(switch)
     if not is_repeat or feature.name in shared.read_file(ctx.paths.data):
         raise refusal
-    ctx.screen.print_note(f"this stays a setting of this node only: {refusal.detail}")
+    ctx.screen.print_note(f"this stays a setting of this host only: {refusal.detail}")
     ctx.screen.print_note(f"to share it later: {ctx.format_command('config share')}")
 
 
@@ -130,7 +130,7 @@ def change_locally(
     if switch in is_shared and result.changed:
         keys = " ".join(key for key, value in values.items() if value is not None)
         undo = ctx.format_command(f"config unset {keys}")
-        ctx.screen.print_note(f"only this node was changed; to follow the mesh again: {undo}")
+        ctx.screen.print_note(f"only this host was changed; to follow the mesh again: {undo}")
     return Outcome(result.changed, result.reload is not None)
 
 
@@ -195,7 +195,7 @@ def share(
     # Without its own settings, a standby would stop the feature until the shared ones arrive.
     if not poll_until_result_or_timeout(has_arrived, timeout_ms):
         raise DeadlineError(
-            "the change is stored on the primary, but has not reached this node yet",
+            "the change is stored on the primary, but has not reached this host yet",
             hint=f"see {ctx.format_command('standby list')}, then repeat the command",
         )
     has_file_changed = _edit_own_settings(ctx, own)

@@ -93,7 +93,7 @@ def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
     """Read the recovery kit from a file, or prompt for its secret."""
     if source:
         return read_secret_file_text(source)
-    return ask_secret(prompts, "Recovery secret (from the kit)", "--kit-file")
+    return ask_secret(prompts, "Recovery kit (its secret line)", "--kit-file")
 
 
 def read_secret_file_text(source: str) -> str:

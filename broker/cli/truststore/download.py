@@ -48,7 +48,7 @@ def download_trust_anchor(url: str, pin: str, timeout_ms: int) -> TrustAnchor:
         # Do not print the fingerprint that was found: pasting it would defeat the check.
         raise PinMismatchError(
             f"no certificate at {url} has the fingerprint {group_digits(pin)}; nothing was changed",
-            hint="compare the URL and the fingerprint with `certmesh trust page` on a node",
+            hint="compare the URL and the fingerprint with `certmesh trust page` on a host",
         )
     raise UnavailableError(
         f"{url} offers no root certificate", hint="use the URL that `certmesh trust page` prints"
@@ -62,7 +62,7 @@ def parse_pin(text: str) -> str:
     if not re.fullmatch(r"[0-9a-f]{64}", pin):
         raise click.UsageError(
             "--pin must be the root's SHA-256 fingerprint (64 hex digits), which "
-            "`certmesh trust page` prints on a node"
+            "`certmesh trust page` prints on a host"
         )
     return pin
 
@@ -125,7 +125,7 @@ def _make_trust_anchor(der: bytes, pin: str) -> TrustAnchor:
     if not is_ca_certificate(der) or certificate.issuer != certificate.subject:
         raise FileRejectedError(
             "the certificate with that fingerprint is not a root certificate",
-            hint="use the fingerprint that `certmesh trust page` prints on a node",
+            hint="use the fingerprint that `certmesh trust page` prints on a host",
         )
     return TrustAnchor(_read_mesh_name(certificate), pin, ssl.DER_cert_to_PEM_cert(der))
 

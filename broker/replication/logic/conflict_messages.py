@@ -235,16 +235,16 @@ def _describe_rollover_conflict(
 def _describe_guest_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
-    winner = f"member {kept.value}" if kept.member_id else f"guest {kept.value} from {kept.by}"
+    winner = f"host {kept.value}" if kept.member_id else f"{kept.value} from {kept.by}"
     summary = (
-        f"{subject} was assigned twice: {winner} keeps it, and guest {lost.value} from {lost.by} "
+        f"{subject} was assigned twice: {winner} keeps it, and {lost.value} from {lost.by} "
         "was revoked"
     )
     is_label_taken = lost.value in {kept.value, subject}
     command = f"certmesh guest make {'NEW-LABEL' if is_label_taken else lost.value} --name NAME"
     change = "under another label" if is_label_taken else "with another name"
     return summary, (
-        f"if the revoked guest is still needed, create it again {change}, for example: {command}",
+        f"if {lost.value} is still needed, create it again {change}, for example: {command}",
         "to see the names that it had: certmesh guest list --revoked",
     )
 
@@ -253,7 +253,7 @@ def _describe_validated_name(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
-        f"{subject} belongs to {kept.value}, so the certificates that guest {lost.value} obtained "
+        f"{subject} belongs to {kept.value}, so the certificates that {lost.value} obtained "
         "for it were revoked"
     )
     return summary, (f"check which certificates are left: certmesh guest show {lost.value}",)
@@ -262,7 +262,7 @@ def _describe_validated_name(
 def _describe_lost_guest_names(
     subject: str, _kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
-    summary = f"guest {subject} was changed on two primaries, and what {lost.by} added was lost"
+    summary = f"{subject} was changed on two primaries, and what {lost.by} added was lost"
     options = " ".join(map(shlex.quote, lost.value.split()))
     return summary, (f"to add it again: certmesh guest names {subject} {options}",)
 
@@ -271,7 +271,7 @@ def _describe_shared_domain(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = (
-        f"subdomains of {subject} were granted to guest {kept.value} on {kept.by} and to guest "
+        f"subdomains of {subject} were granted to {kept.value} on {kept.by} and to "
         f"{lost.value} on {lost.by}; both keep the domain"
     )
     command = f"certmesh guest names {lost.value} --remove {subject}"

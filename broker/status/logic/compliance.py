@@ -119,12 +119,12 @@ def _evaluate_ca_key_protection_rules(inputs: ComplianceInputs) -> Iterator[Comp
     else:
         hint = "certmesh ca slot add passphrase"
         yield _make_rule_result(
-            "ca-at-rest", "fail", "the CA key on this node has no passphrase slot", hint
+            "ca-at-rest", "fail", "the CA key on this host has no passphrase slot", hint
         )
     kinds = ", ".join(inputs.unattended)
     if inputs.unattended and not inputs.policy.unattended:
         detail = (
-            f"the policy requires manual unlocking, but this node unlocks automatically ({kinds})"
+            f"the policy requires manual unlocking, but this host unlocks automatically ({kinds})"
         )
         yield _make_rule_result(
             "unlock", "fail", detail, "certmesh ca slot list; certmesh ca slot remove ID"
@@ -136,7 +136,7 @@ def _evaluate_ca_key_protection_rules(inputs: ComplianceInputs) -> Iterator[Comp
     else:
         yield _make_rule_result("unlock", "ok", f"automatic ({kinds})" if kinds else "manual")
     if inputs.locked:
-        detail = "the CA key is locked on this node"
+        detail = "the CA key is locked on this host"
         yield _make_rule_result("unlocked", "warn", detail, "certmesh ca unlock")
 
 
@@ -161,7 +161,7 @@ def _evaluate_ca_outage_tolerance_rule(
     requirement = f"the policy requires {_format_coarse_duration(outage.budget_s)}"
     if outage.survives_until is None:
         hint = outage.advice or "certmesh status"
-        return _make_rule_result("outage-budget", "warn", "no member has a certificate yet", hint)
+        return _make_rule_result("outage-budget", "warn", "no host has a certificate yet", hint)
     remaining = _format_coarse_duration(max(0, outage.survives_until - now))
     if not outage.met:
         weakest = outage.deployment or outage.weakest
@@ -204,7 +204,7 @@ def _evaluate_member_certificate_rules(inputs: ComplianceInputs) -> Iterator[Com
         detail = f"hosts with names that the policy does not allow: {_format_hosts(inputs.outside)}"
         yield _make_rule_result("policy", "fail", detail, "certmesh ca policy show")
     else:
-        yield _make_rule_result("policy", "ok", "all members comply")
+        yield _make_rule_result("policy", "ok", "all hosts comply")
 
 
 def _evaluate_audit_log_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
@@ -220,15 +220,15 @@ def _evaluate_audit_log_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRu
         yield _make_rule_result(
             "witnesses",
             "ok",
-            f"the journal is confirmed by {format_count(inputs.witnesses, 'member')}",
+            f"the journal is confirmed by {format_count(inputs.witnesses, 'host')}",
         )
     elif not inputs.is_primary:
-        detail = "only the primary receives journal confirmations from members"
+        detail = "only the primary receives journal confirmations from hosts"
         yield _make_rule_result(
             "witnesses", "warn", detail, "run on the primary: certmesh status --compliance"
         )
     else:
-        detail = "no member confirms the journal, so a rollback would go undetected"
+        detail = "no host confirms the journal, so a rollback would go undetected"
         yield _make_rule_result("witnesses", "fail", detail, "certmesh invite create HOST")
 
 
@@ -237,7 +237,7 @@ def _evaluate_clock_and_conflict_rules(inputs: ComplianceInputs) -> Iterator[Com
     off_s = abs(inputs.clock_off_s)
     if off_s > inputs.clock_limit_s:
         hint = "synchronize this machine's clock (chrony, timesyncd)"
-        yield _make_rule_result("clock", "fail", f"offset of {off_s} s from most members", hint)
+        yield _make_rule_result("clock", "fail", f"offset of {off_s} s from most hosts", hint)
     else:
         yield _make_rule_result("clock", "ok", f"offset of {off_s} s")
     if inputs.reviews:

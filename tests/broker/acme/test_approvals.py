@@ -110,7 +110,7 @@ def test_two_accounts_approved_for_the_same_name_share_one_guest_record(
     place_order(broker, first, NAS)
     place_order(broker, second, NAS)
     (approval,) = list_pending_approvals(broker)
-    assert f"for the guest {NAS}" in approval.note
+    assert f"for the device {NAS}" in approval.note
     approve_or_deny_pending_request(broker, yes=True)
     assert place_order(broker, second, NAS).order is not None
     guest = broker.ledger.find_active_guest_by_label(NAS)

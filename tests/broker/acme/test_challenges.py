@@ -132,7 +132,7 @@ def test_order_for_name_owned_by_others_or_outside_granted_domain_is_rejected(
     )
     create_guest_eab_credentials(broker, f"wiki.{APPS}", below=(), label="wiki")
     for name, why in (
-        ("atlas.home.internal", "belongs to the member atlas"),
+        ("atlas.home.internal", "belongs to the host atlas"),
         ("ca.home.internal", "reserved for the CA"),
         (f"wiki.{APPS}", "belongs to the device wiki"),
         ("web.home.arpa", "not granted to proxy"),

@@ -171,7 +171,7 @@ def test_invite_rejects_a_wildcard_that_covers_other_members_or_violates_policy(
 @pytest.mark.parametrize("san", ["atlas.home.internal", "atlas.local"])
 def test_invite_rejects_san_of_another_member(broker: InProcessBroker, san: str) -> None:
     """Nodes authenticate each other by name, so the holder could impersonate the primary."""
-    with pytest.raises(NameNotAllowedError, match="belongs to the member atlas"):
+    with pytest.raises(NameNotAllowedError, match="belongs to the host atlas"):
         create_invite(broker, "nas", san)
     enroll_host_by_invite(broker, "pi.home.arpa")
     with pytest.raises(NameNotAllowedError, match=r"pi\.home\.arpa"):

@@ -183,7 +183,7 @@ def test_key_share_is_bound_to_the_member_id_and_not_the_host_name(mesh: InProce
     )
     with pytest.raises(NotAMemberError, check=has_reason(Reason.KEY_SHARE_OTHER_MEMBER)):
         fetch_key_share_from_peer(mesh, "atlas", "cedar", slot_id)
-    with pytest.raises(ConflictError, match="belongs to another member"):
+    with pytest.raises(ConflictError, match="belongs to another host"):
         cedar.ask(Service.GATEWAY, StoreKeyShare(mesh["atlas"].peer, slot_id, SHARE), Ack)
 
 

@@ -328,9 +328,9 @@ def add_ip_address_san(mesh: InProcessMesh, host: str, address: str) -> MemberVi
 def test_address_of_another_member_is_rejected_as_san(mesh: InProcessMesh) -> None:
     mesh.run(2_000)
     for address, holder in (("127.0.0.1", "atlas"), ("127.0.0.2", "birch")):
-        with pytest.raises(NameNotAllowedError, match=f"address of the member {holder}") as refused:
+        with pytest.raises(NameNotAllowedError, match=f"address of the host {holder}") as refused:
             add_ip_address_san(mesh, "cedar", address)
-        assert "impersonate that member" in refused.value.hint
+        assert "impersonate that host" in refused.value.hint
         with pytest.raises(NameNotAllowedError, match=holder):
             create_invite(mesh["atlas"].broker, "elm", address)
     assert "127.0.0.7" in add_ip_address_san(mesh, "cedar", "127.0.0.7").member.sans

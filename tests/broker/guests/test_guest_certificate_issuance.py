@@ -162,7 +162,7 @@ def test_guest_client_certificate_is_named_by_label_and_cannot_act_as_a_member(
     assert [name.value for name in names] == ["phone-anna"]
     uses = list(leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)
     assert uses == [ExtendedKeyUsageOID.CLIENT_AUTH]
-    with pytest.raises(NotAMemberError, match="phone-anna is a guest"):
+    with pytest.raises(NotAMemberError, match="phone-anna is a service or device"):
         broker.ask(
             Service.GATEWAY, WhoAmI(peer_from_certificate(issued, "phone-anna")), WhoAmIAnswer
         )
@@ -173,7 +173,7 @@ def test_guest_and_member_names_must_not_collide(two_node_mesh: InProcessMesh) -
     broker = two_node_mesh.primary().broker
     for spec, reason in (
         (NewGuestParams("birch", (TV,)), "is a host"),
-        (NewGuestParams("tv", ("birch.home.internal",)), "belongs to the member birch"),
+        (NewGuestParams("tv", ("birch.home.internal",)), "belongs to the host birch"),
         (NewGuestParams("tv", ("ca.home.internal",)), "reserved for the CA"),
         (NewGuestParams("tv", ("tv.example.com",)), "policy"),
         (NewGuestParams("tv", ("*.home.internal",)), "policy"),

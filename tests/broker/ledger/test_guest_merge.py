@@ -96,7 +96,7 @@ def test_guest_revoked_in_a_label_conflict_is_advised_to_use_a_new_label(ledger:
     write(ledger, make_guest_created_record("91", "tv", TV))
     merge_former_primary_records(ledger, make_guest_created_record("92", "tv", FAX), at=NOW + 9)
     line = describe_merge_conflict_review(ledger, ledger.reviews(9)[0])
-    assert "guest tv from boreas was revoked" in line.said
+    assert "tv from boreas was revoked" in line.said
     assert "guest make NEW-LABEL " in line.todo[0]
 
 

@@ -93,7 +93,7 @@ def test_default_policy_meets_outage_budget() -> None:
 
 def test_policy_below_outage_budget_gets_advice_with_exact_settings() -> None:
     assert ca_outage_budget.suggest_settings(SHORT) == (
-        "a member that renews on time keeps working for only 2d without a CA, but outage_budget "
+        "a host that renews on time keeps working for only 2d without a CA, but outage_budget "
         "is 7d: certmesh ca policy set leaf_lifetime=25d (or renew_at=0.25, or outage_budget=2d)"
     )
 

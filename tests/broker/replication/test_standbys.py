@@ -183,7 +183,7 @@ def test_page_with_modified_row_is_rejected(mesh: InProcessMesh) -> None:
 def test_standby_accepts_pages_only_from_its_primary(mesh: InProcessMesh) -> None:
     page = next_journal_page_for_standby(mesh)
     for source in ("birch", "cedar"):
-        with pytest.raises(NotPrimaryError, match="not the primary that this node follows"):
+        with pytest.raises(NotPrimaryError, match="not the primary that this host follows"):
             mesh["birch"].ask(
                 Service.ROSTER_SYNC, InstallJournalPage(source, page, ""), JournalPageApplied
             )

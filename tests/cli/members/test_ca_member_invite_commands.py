@@ -133,7 +133,7 @@ def test_member_revoke_without_yes_sends_no_request(certmesh: Certmesh) -> None:
 def test_member_revoke_prints_how_many_nodes_enforce_the_revocation(certmesh: Certmesh) -> None:
     result = certmesh("member", "revoke", "nas", "--reason", "stolen", "--yes")
     assert result.status == Exit.OK
-    assert "enforced by 1 of 1 node" in result.out
+    assert "enforced by 1 of 1 host" in result.out
     assert get_member_state(certmesh, "nas") == "revoked"
     assert "stolen" in certmesh("audit", "show").out
 

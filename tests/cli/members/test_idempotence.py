@@ -123,7 +123,7 @@ def test_member_revoke_waits_briefly_for_online_nodes(
     console.answer("POST", f"{NAS}/revoke", first)
     console.answer("GET", f"{NAS}/reach", REACH)
     result = certmesh("member", "revoke", "nas", "--yes")
-    assert ("enforced by 3 of 3 nodes" in result.out, "not yet" in result.out) == (
+    assert ("enforced by 3 of 3 hosts" in result.out, "not yet" in result.out) == (
         True,
         False,
     )

@@ -65,6 +65,6 @@ def test_member_reinstate_exits_9_if_the_host_name_is_not_blocked(certmesh: Cert
 def test_invite_create_rejoin_sends_flag_and_warns_of_replacement(certmesh: Certmesh) -> None:
     result = certmesh("invite", "create", "nas", "--rejoin")
     assert result.out.startswith("cm1:")
-    assert "replaces the existing member" in result.err
+    assert "replaces the existing host" in result.err
     without = certmesh("invite", "create", "nas")
     assert (without.out, "replaces the existing" in without.err) == ("", False)

@@ -214,7 +214,7 @@ def test_audit_verify_prints_how_many_members_confirm_the_journal(
         "GET", "/v1/audit/verify", AuditVerificationResult(9, "ab", None, "", witnesses=3)
     )
     result = certmesh("audit", "verify")
-    assert (result.status, "confirmed by 3 members" in result.out) == (Exit.OK, True)
+    assert (result.status, "confirmed by 3 hosts" in result.out) == (Exit.OK, True)
 
 
 def make_revocation_reply(*lacking: str, away: tuple[str, ...] = ()) -> RevocationAnswer:
@@ -251,7 +251,7 @@ def test_member_revoke_wait_returns_when_all_online_nodes_enforce_it(
     )
     result = certmesh("member", "revoke", "nas", "--yes", "--wait", "10s")
     assert result.status == Exit.OK
-    assert "enforced by 3 of 3 nodes" in result.out
+    assert "enforced by 3 of 3 hosts" in result.out
 
 
 @pytest.mark.long

@@ -59,7 +59,7 @@ ok    settings          HOME/certmesh.toml
 ok    files             N files owned by OWNER; secret files are private
 fail  processes         the node is not running
                         do: certmesh --home HOME up
-ok    CA                3650 d left, CA key is on this node
+ok    CA                3650 d left, CA key is on this host
 ok    pair              key and certificate match
 ok    chain             chains to the pinned root
 ok    certificate       SERIAL 28 d left, renews in 19 d

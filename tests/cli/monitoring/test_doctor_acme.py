@@ -38,7 +38,7 @@ def test_missing_and_extra_dns_records_are_reported_with_fix() -> None:
     ]
     assert find_dns_record_problems("192.168.1.10", "192.168.1.11", "192.168.1.77") == [
         (
-            f"{NAME} also resolves to 192.168.1.77, which is not a CA node",
+            f"{NAME} also resolves to 192.168.1.77, which is not a CA host",
             f"remove {NAME}. A 192.168.1.77 from your DNS server or /etc/hosts",
         )
     ]

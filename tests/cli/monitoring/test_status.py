@@ -32,8 +32,8 @@ STATUS = ("GET", "/v1/status?limit=500")
 
 HEALTHY_OUTPUT = """\
 mesh home   CA ok (unlocked, term 3)   primary atlas   enrollment closed
-this node   atlas  primary   certificate valid for 29 d, renews in 19 d
-continuity  if the CA goes offline, every member keeps working until 2026-12-12 \
+this host   atlas  primary   certificate valid for 29 d, renews in 19 d
+continuity  if the CA goes offline, every host keeps working until 2026-12-12 \
 (19 d, budget 7 d: met)
 
 HOST   ROLE     STATE   CERTIFICATE  RENEWS IN  IN USE  LAST SEEN
@@ -81,9 +81,9 @@ def test_revoked_former_primary_is_not_shown_as_primary(
     console.answer(*STATUS, status(node=node(put_out="atlas was revoked"), warnings=(warning,)))
     first, second, *_ = certmesh("status", "-v").out.splitlines()
     assert first == (
-        "mesh home   this node was removed from the mesh; showing the last known state (term 3)"
+        "mesh home   this host was removed from the mesh; showing the last known state (term 3)"
     )
-    assert second.startswith("this node   atlas  removed (was primary)   certificate valid")
+    assert second.startswith("this host   atlas  removed (was primary)   certificate valid")
     console.answer("GET", "/v1/status?limit=1", status(node=node(put_out="atlas was revoked")))
     assert certmesh("--timeout", "100ms", "status", "--wait", "primary").status == Exit.WAITING
 
@@ -100,7 +100,7 @@ def test_status_on_standby_shows_primary_lag_and_locked_standbys(
     console.answer(*STATUS, status(node=here, standbys=lines))
     result = certmesh("status", "-v")
     assert "primary atlas   standby nas (lag 2), pi (locked)" in result.out
-    assert "this node   nas  standby (lag 2)   certificate" in result.out
+    assert "this host   nas  standby (lag 2)   certificate" in result.out
     assert "warning   standby pi is locked" in result.out
     assert result.status == Exit.ATTENTION
 
@@ -201,7 +201,7 @@ def test_status_on_member_lists_standbys_without_lag(
     here = node(role="member", ca="absent", key_holders=(endpoint("atlas"), endpoint("nas")))
     console.answer(*STATUS, status(node=here))
     assert (
-        "CA on another node (term 3)   primary atlas   standby nas\n"
+        "CA on another host (term 3)   primary atlas   standby nas\n"
         in certmesh("status", "-v").out
     )
 
@@ -432,7 +432,7 @@ def test_status_reports_expired_member_certificate(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer(*STATUS, status(survives_until=NOW - DAY_S))
-    assert "a member's certificate has expired" in certmesh("status", "-v").out
+    assert "a host's certificate has expired" in certmesh("status", "-v").out
 
 
 def test_status_reports_when_crl_expiry_shortens_tolerable_ca_outage(
@@ -442,7 +442,7 @@ def test_status_reports_when_crl_expiry_shortens_tolerable_ca_outage(
     console.answer(*STATUS, status(outage=by_list))
     assert "budget 7 d: met); the revocation list expires first\n" in certmesh("status", "-v").out
     console.answer(*STATUS, status(outage=by_list, survives_until=NOW - DAY_S))
-    assert "a member's revocation list has expired" in certmesh("status", "-v").out
+    assert "a host's revocation list has expired" in certmesh("status", "-v").out
 
 
 def test_status_shows_whether_mesh_can_survive_ca_outage_of_configured_length(
@@ -452,7 +452,7 @@ def test_status_shows_whether_mesh_can_survive_ca_outage_of_configured_length(
         ({}, "until 2026-12-12 (19 d, budget 7 d: met)"),
         ({"planned_s": 3 * DAY_S}, "budget 7 d: met for now, but the policy ensures only 3 d)"),
         ({"met": False, "short_members": 1}, "budget 7 d: NOT MET by nas)"),
-        ({"met": False, "short_members": 4}, "budget 7 d: NOT MET by 4 members (worst: nas))"),
+        ({"met": False, "short_members": 4}, "budget 7 d: NOT MET by 4 hosts (worst: nas))"),
     ):
         console.answer(*STATUS, status(outage=sample_outage_view(**changed)))
         assert expected in certmesh("status", "-v").out

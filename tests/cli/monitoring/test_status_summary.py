@@ -1,13 +1,14 @@
 """What `certmesh status` shows without -v."""
 
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from broker.display import health, survival
 from broker.runtime.exit_codes import Exit
-from broker.wire.deployments import DeploymentsView
+from broker.wire.deployments import DeploymentReport, DeploymentsView
 from broker.wire.node import TakeoverOutlook
 from broker.wire.problems import HealthProblem
 from tests.support.cli.cli_runner import Certmesh
@@ -21,6 +22,7 @@ from tests.support.cli.sample_views import (
     standby,
     status,
 )
+from tests.support.mesh.in_process_mesh import InProcessMesh
 
 SHARED = TakeoverOutlook("automatic", "atlas", "shared")
 
@@ -35,6 +37,20 @@ def test_services_of_all_hosts_come_first(console: FakeConsole, certmesh: Certme
         r"(?s)wiki +nas +served .* wiki.home.arpa\n.*\nok\n.*would survive", result.out
     )
     assert not re.search(r"\b(term|lag|budget|continuity)\b", result.out)
+
+
+@pytest.mark.long
+def test_real_broker_lists_a_service_with_its_names_and_not_as_a_device(
+    real_mesh: InProcessMesh, certmesh: Certmesh, home: Path
+) -> None:
+    certmesh("cert", "grant", "wiki", "--to", "nas", "--name", "wiki.home.arpa")
+    certmesh("guest", "make", "phone", "--use", "client", "-o", str(home / "phone.pem"))
+    real_mesh["nas"].deployments = (DeploymentReport("wiki", "served"),)
+    real_mesh["nas"].report_own_certificate()
+    real_mesh.run(3_000)
+    out = certmesh("status").out
+    assert re.search(r"wiki +nas +served .* wiki.home.arpa", out), out
+    assert re.search(r"devices +1; next expiry: phone", out), out
 
 
 def test_failure_to_list_services_is_not_shown_as_none(

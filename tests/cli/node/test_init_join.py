@@ -155,7 +155,7 @@ def test_init_lowercases_mesh_and_node_names(certmesh: Certmesh, home: Path) -> 
     result = certmesh("init", "HOME", "--listen", "127.0.0.1", "--node-name", "NAS", *FAST_KDF)
     assert result.status == Exit.OK, result.err
     assert "using home instead of HOME" in result.err
-    assert 'mesh "home" created; this node is nas' in result.out
+    assert 'mesh "home" created; this host is nas' in result.out
     assert tomllib.loads((home / "certmesh.toml").read_text())["node"]["name"] == "nas"
 
 

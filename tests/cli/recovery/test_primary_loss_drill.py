@@ -42,7 +42,7 @@ ok    certificate     issued, verified and discarded a test certificate for nas
 ok    standby nas     ready; lag 0, CA unlocked, last seen 5 min ago
 ok    succession      nas is next
 ok    takeover time   at most 45 s: grace 30s + 3 ticks of 5s
-ok    without any CA  all members keep working until DAY (N d)
+ok    without any CA  all hosts keep working until DAY (N d)
 this mesh would survive the loss of its primary: nas takes over within 45 s
 """
 

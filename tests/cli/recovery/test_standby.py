@@ -47,7 +47,7 @@ NODE = ("GET", "/v1/node")
 
 EXPECTED_OUTPUT = """\
 primary    atlas   term 3   mode automatic
-this node  atlas   serving
+this host  atlas   serving
 
 HOST   ROLE     STATE      LAG  TERM  HEARD
 atlas  primary  primary    0    3     here
@@ -114,7 +114,7 @@ def test_standby_list_warns_about_silent_primary_and_blocked_takeover(
     )
     console.answer(*LIST, view)
     result = certmesh("standby", "list")
-    assert "this node  nas   suspecting" in result.out
+    assert "this host  nas   suspecting" in result.out
     assert "warning   primary atlas has been silent for 72 s" in result.out
     assert "warning   nas is blocked from taking over: lagging: row 40 of 41" in result.out
     assert result.status == Exit.ATTENTION
@@ -538,7 +538,7 @@ def test_peers_command_lists_each_nodes_role_and_marks_mdns_records_unverified(
 
 @pytest.mark.usefixtures("real_broker")
 def test_peers_command_prints_message_if_no_peer_has_been_probed(certmesh: Certmesh) -> None:
-    assert certmesh("peers").out == "no other CA nodes have been probed\n"
+    assert certmesh("peers").out == "no other CA hosts have been probed\n"
 
 
 @pytest.mark.long

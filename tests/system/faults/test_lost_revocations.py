@@ -131,6 +131,6 @@ def test_revocations_survive_snapshot_rollback_and_restore_from_an_older_backup(
 
     # The restored ledger has never heard of the tablet.
     refused = runner.run_command_unchecked("new", "certmesh", "guest", "revoke", "tablet", "--yes")
-    assert "certmesh cert revoke FILE" in refused.stderr
+    assert "cert revoke FILE" in refused.stderr
     runner.run("new", "certmesh", "cert", "revoke", "usb/tablet.pem", "--yes")
     eventually(lambda: read_serial(usb / "tablet.pem") in read_crl(runner, "cedar")[1], within_s=60)

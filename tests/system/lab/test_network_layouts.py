@@ -49,5 +49,5 @@ def test_standby_behind_port_forwarding_takes_over(lab: Lab, network: ApplyLayou
             extra_options={"atlas": ("--listen", "::"), "birch": (external_address, *ports)},
         )
         atlas.certmesh("standby", "nominate", "birch", "--wait", f"{TIMEOUT_S:.0f}s")
-        assert "this node is reachable at 192.168.78.3" in birch.run("doctor").stdout
+        assert "is reachable at 192.168.78.3" in birch.run("doctor").stdout
         power_off_primary_and_assert_failover(atlas, birch, cedar)

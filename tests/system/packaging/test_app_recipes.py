@@ -140,7 +140,9 @@ def test_public_site_admits_a_phone_without_the_root_until_it_is_revoked(site):
     phone = site.make_client("phone")
     options = f"--enable --public --for caddy --site {PUBLIC_NAME} --backend 2283 --allow phone"
     done = site.host.run(*MEMBER, "trust", "check", *options.split())
-    add, label, name = re.findall(r"(certmesh cert add (\S+) --name (\S+) .*)", done.stderr)[0]
+    add, label, name = re.findall(
+        r"(certmesh (?:--home \S+ )?cert add (\S+) --name (\S+) .*)", done.stderr
+    )[0]
     site.host.check_output(*PRIMARY, "guest", "grant", label, "--to", "nas", "--name", name)
     site.shell(add)
     block = done.stdout.replace("tls {", f"tls {FACTORY} {FACTORY} {{")

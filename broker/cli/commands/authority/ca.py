@@ -58,7 +58,7 @@ def ca() -> None:
 def show(ctx: CLIContext, *, pem: bool) -> None:
     """Show the CA's fingerprint, validity and lock state.
 
-    Also shows its name constraints and which node currently signs certificates.
+    Also shows its name constraints and which host currently signs certificates.
     """
     api = ctx.create_api_client()
     view = api.call(GetCAInfo())
@@ -81,7 +81,7 @@ def _get_primary_host(node: NodeView) -> str:
 def _describe_signing_node(node: NodeView) -> str:
     """Name the primary, and mention this node's copy of the CA key if it is a standby."""
     if node.role == "primary":
-        return f"{node.host} (this node)"
+        return f"{node.host} (this host)"
     here = f"; {node.host} has the CA key as a {node.role}" if node.role == "standby" else ""
     return f"{_get_primary_host(node) or 'unknown'}{here}"
 
@@ -187,7 +187,7 @@ def renew(ctx: CLIContext, *, passphrase_file: str | None, kit_file: str | None)
 def lock(ctx: CLIContext) -> None:
     """Lock the CA by removing its key from memory.
 
-    If this node is the primary, a standby takes over.
+    If this host is the primary, a standby takes over.
     """
     api = ctx.create_api_client()
     successor = primary_change_messages.find_ready_standby(api)

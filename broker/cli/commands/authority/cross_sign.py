@@ -83,7 +83,7 @@ def install(
 ) -> None:
     """Install the cross-signed CA certificate.
 
-    FILE is the certificate issued for the CSR from `certmesh ca request`. Members receive it at
+    FILE is the certificate issued for the CSR from `certmesh ca request`. Hosts receive it at
     their next renewal.
     """
     if bool(file) == bool(root_key) or (root_key and not root):
@@ -122,7 +122,7 @@ def install(
         ctx.screen.warn(
             ProblemCode.CROSS_SIGNATURE_CLIENT_AUTH,
             f'services that accept any client certificate from "{view.outside_root}", such as '
-            "OpenVPN, now accept all members; to prevent this, sign with extendedKeyUsage = "
+            "OpenVPN, now accept all hosts; to prevent this, sign with extendedKeyUsage = "
             "serverAuth (docs/moving.md)",
         )
     for problem in list_received(view.problems, view.warnings):

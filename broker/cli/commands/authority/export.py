@@ -42,7 +42,7 @@ def export(
 ) -> None:
     """Export the root certificate, chain or CRLs.
 
-    Works on any node. The output contains no secrets.
+    Works on any host. The output contains no secrets.
     """
     if bundle + coming + crl > 1:
         raise click.UsageError("--bundle, --next and --crl are mutually exclusive")
@@ -90,7 +90,7 @@ def _encode_ca_chain_pem(trust: CACertificatesAndCRLsReply, *, bundle: bool) -> 
 def _encode_next_root_pem(trust: CACertificatesAndCRLsReply) -> str:
     if not trust.next_root:
         raise ConflictError(
-            "this node does not know of a pending new root",
+            "this host does not know of a pending new root",
             hint="after `certmesh ca rollover finish`, the new root is the current one: "
             "certmesh ca export",
         )

@@ -31,10 +31,10 @@ CHANGE_TIMEOUT_MS = 60_000
 SLOT_KINDS = ("passphrase", "credential", "systemd", "totp", "peer")
 SLOT_DESCRIPTIONS = {
     "passphrase": "a passphrase entered by an operator",
-    "credential": "a key file on this node, at every start",
+    "credential": "a key file on this host, at every start",
     "systemd": "a secret decrypted by systemd, at every start",
     "totp": "a TOTP code; does not protect against disk theft",
-    "peer": "another member's approval, at every start",
+    "peer": "another host's approval, at every start",
     "recovery": "the printed recovery kit",
 }
 PASSPHRASE_FILE = click.option(
@@ -52,7 +52,7 @@ def slot() -> None:
 @slot.command("list")
 @pass_session
 def list_(ctx: CLIContext) -> None:
-    """List the unlock methods of this node's CA key."""
+    """List the unlock methods of this host's CA key."""
     view = ctx.create_api_client().call(GetCAInfo())
     if ctx.json:
         payload = {"state": view.state, "slots": [to_json_value(entry) for entry in view.slots]}
@@ -78,7 +78,7 @@ def list_(ctx: CLIContext) -> None:
     "--peer",
     default="",
     metavar="HOST",
-    help="Member that must approve each unlock (for KIND peer).",
+    help="Host that must approve each unlock (for KIND peer).",
 )
 @PASSPHRASE_FILE
 @click.option(

@@ -29,7 +29,7 @@ def policy() -> None:
 def show(ctx: CLIContext) -> int:
     """Show the current policy and the CA's name constraints.
 
-    Lists members that violate the policy, and exits with status 3 if there are any.
+    Lists hosts that violate the policy, and exits with status 3 if there are any.
     """
     view = ctx.create_api_client(POLICY_CHECK_TIMEOUT_MS).call(GetPolicy())
     if ctx.json:
@@ -50,7 +50,7 @@ def show(ctx: CLIContext) -> int:
 @policy.command("set")
 @click.argument("words", nargs=-1, required=True, metavar="KEY=VALUE...")
 @click.option(
-    "--dry-run", is_flag=True, help="Show the changes and affected members without applying them."
+    "--dry-run", is_flag=True, help="Show the changes and affected hosts without applying them."
 )
 @pass_session
 def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> int:
@@ -60,7 +60,7 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> int:
     like 30d, and use yes or no for the rest. Setting a profile also applies that profile's
     defaults.
 
-    Members that violate the new policy keep their current certificate but cannot renew it, so the
+    Hosts that violate the new policy keep their current certificate but cannot renew it, so the
     command asks for confirmation first.
     """
     try:
@@ -111,4 +111,4 @@ def _print_violations(ctx: CLIContext, view: PolicyView, verb: str) -> None:
 
 
 def _format_member_count(count: int) -> str:
-    return "1 member" if count == 1 else f"{count} members"
+    return "1 host" if count == 1 else f"{count} hosts"

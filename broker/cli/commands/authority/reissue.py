@@ -85,7 +85,7 @@ def reissue(
         )
     if is_reissued and not ctx.json:
         ctx.screen.print_note(
-            "members and their services get the new chain automatically, and other guests with "
+            "hosts and their services get the new chain automatically, and devices with "
             "their next certificate; replace any copy of `ca export --bundle`"
         )
     return Exit.OK

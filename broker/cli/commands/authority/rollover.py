@@ -32,7 +32,7 @@ MAX_HOSTS_SHOWN = 20
 PHASE_DESCRIPTIONS = {
     "none": "no rollover is in progress",
     "trusting": "the new root is being distributed; the current CA still issues certificates",
-    "switched": "the new CA issues certificates; members still trust the old root",
+    "switched": "the new CA issues certificates; hosts still trust the old root",
 }
 
 
@@ -40,7 +40,7 @@ PHASE_DESCRIPTIONS = {
 def rollover() -> None:
     """Replace the CA without downtime.
 
-    Members trust the new root before it is used, and the old root until it is no longer needed.
+    Hosts trust the new root before it is used, and the old root until it is no longer needed.
     """
 
 
@@ -114,7 +114,7 @@ def _ask_for_kit(ctx: CLIContext, *, may_prompt: bool) -> str:
         if kit := click.prompt(question, "", hide_input=True, show_default=False, err=True):
             return str(kit)
     ctx.screen.print_note(
-        "without --kit-file, this node cannot cross-sign the new root, so every client will "
+        "without --kit-file, this host cannot cross-sign the new root, so every client will "
         "need that root; to start over: certmesh ca rollover abort"
     )
     return ""
@@ -124,13 +124,13 @@ def _ask_for_kit(ctx: CLIContext, *, may_prompt: bool) -> str:
 @click.option(
     "--wait",
     type=DURATION,
-    help="Wait this long for blocking nodes or, after `finish`, for the old CA to be retired.",
+    help="Wait this long for blocking hosts or, after `finish`, for the old CA to be retired.",
 )
 @pass_session
 def status(ctx: CLIContext, *, wait: Duration | None) -> int:
-    """Show rollover progress and which nodes block it.
+    """Show rollover progress and which hosts block it.
 
-    Exits with status 3 if a node blocks the next step, or 8 if --wait times out.
+    Exits with status 3 if a host blocks the next step, or 8 if --wait times out.
     """
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
 
@@ -159,11 +159,11 @@ def _is_rollover_blocked(view: RolloverView) -> bool:
 def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     """Start issuing certificates from the new CA.
 
-    All members renew. The old root is removed once no member needs it.
+    All hosts renew. The old root is removed once no host needs it.
     """
     if not dry_run:
         ctx.confirm(
-            "Switch to the new CA? All members will renew now, and unused invites will be revoked."
+            "Switch to the new CA? All hosts will renew now, and unused invites will be revoked."
         )
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
     result = ctx.unless_done(lambda: api.call(FinishRollover(dry_run=dry_run, force=force)))
@@ -173,7 +173,7 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     if dry_run:
         advice = "copy a new one to a safe place afterward"
     elif ctx.settings.backup.every.ms:
-        advice = "the CA nodes are creating new backups; copy one to a safe place"
+        advice = "the CA hosts are creating new backups; copy one to a safe place"
     else:
         advice = "create a new one: certmesh backup create"
     ctx.screen.print_note(
@@ -181,7 +181,7 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
     )
     ctx.screen.print_note(
         "ACME accounts carry over; if an EAB key may have been copied, check certmesh guest show "
-        "GUEST, and revoke unknown accounts: certmesh guest revoke GUEST --account ID"
+        "DEVICE, and revoke unknown accounts: certmesh guest revoke DEVICE --account ID"
     )
     return Exit.OK
 

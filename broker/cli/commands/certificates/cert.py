@@ -228,7 +228,7 @@ def _build_renewal_failed_error(
     ctx: CLIContext, view: CertificateView
 ) -> errors.RenewalFailedError:
     """Build the error for a failed renewal, with a hint on where to find details."""
-    hint = f"check the state of this node: {ctx.format_command('status')}"
+    hint = f"check the state of this host: {ctx.format_command('status')}"
     if view.served in {"failed", "stale"}:
         hint = (
             "renewal is retried automatically; check the hook output: "
@@ -243,7 +243,7 @@ def _build_renewal_failed_error(
     "--name",
     default="",
     metavar="HOST",
-    help="Compare with the live certificate of HOST on this node.",
+    help="Compare with the live certificate of HOST on this host.",
 )
 @click.option("--server-name", default="", help="Server name to send with SNI (default: HOST).")
 @pass_session
@@ -330,7 +330,7 @@ def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSumma
 def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | None) -> int:
     """Check whether a certificate is due for renewal.
 
-    Checks FILE, or this node's certificate by default. Works while the node is stopped. Exit
+    Checks FILE, or this host's certificate by default. Works while the node is stopped. Exit
     status: 0 due, 1 not due, 2 missing, 255 other error.
     """
     try:

@@ -20,7 +20,7 @@ from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_
 from broker.cli.service.unit import build_systemd_unit, is_systemd_running
 from broker.deploy import files, programs
 from broker.deploy.messages import Destination
-from broker.deploy.service import ServiceCertificateConfig, read_config
+from broker.deploy.service import ServiceCertificateConfig, list_configs
 from broker.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
 from broker.host.service_files import SERVICES_DIR, UNCHANGED_ID, resolve_owner_to_uid_and_gid
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
@@ -93,7 +93,7 @@ def _plan_with_helper(
 def _check_root_can_run_commands(node_user: str, *, is_root: bool) -> None:
     if not is_root:
         raise ForbiddenError(
-            "only root can let this node run a command as root",
+            "only root can let this host run a command as root",
             hint="repeat the command with sudo, or omit --run-as root and --for",
         )
     if node_user not in {"", "root"} and not is_systemd_running():
@@ -151,7 +151,7 @@ def _check_node_can_deploy_alone(
     )
     if config.unit:
         raise ForbiddenError(
-            f"only root can let this node {verb} {config.unit}",
+            f"only root can let this host {verb} {config.unit}",
             hint=f"{as_system}; for a user service, use: -- systemctl --user {verb} "
             f"{shlex.quote(config.unit)}",
         )
@@ -259,8 +259,8 @@ def release_all(ctx: CLIContext) -> None:
     A service may not start without its files, so they are not deleted.
     """
     directory = ctx.paths.certificates / SERVICES_DIR
-    for file in sorted(directory.glob("*.json")):
-        if (config := read_config(directory, file.stem)) and config.place:
+    for config in list_configs(directory):
+        if config.place:
             ctx.screen.warn(
                 ProblemCode.SERVICE_FILES_ABANDONED,
                 f"the files of {config.label} in {config.place}, including its key, are no longer "

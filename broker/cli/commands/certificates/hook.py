@@ -109,7 +109,7 @@ def add(
     read the CRL only on reload.
 
     With sudo, a COMMAND such as `systemctl reload nginx` works on every kind of node. A node that
-    runs as root runs it as root, and any other node gets a polkit rule for that action and unit.
+    runs as root runs it as root, and any other gets a polkit rule for that action and unit.
     """
     command = (_make_program_path_absolute(command[0]), *command[1:])
     if is_systemctl := polkit.is_grantable(command):

@@ -27,7 +27,7 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
     """Show the certificates, keys, CSRs and CRLs in a file.
 
     FILE is PEM, DER, PKCS #7, PKCS #12, an OpenSSH key or certificate, or - for stdin. Objects are
-    shown in the file's order, and private keys are never printed. On a node, this also shows
+    shown in the file's order, and private keys are never printed. On a host, this also shows
     whether the mesh issued or revoked each X.509 certificate. Exits with status 3 if there is a
     problem, such as an expired or revoked certificate, a weak key or a chain in the wrong order.
     """

@@ -36,7 +36,7 @@ def fill_in(options: dict[str, Any], preset: str | None) -> Container:
     with run_as_root_if_started_as_root() as is_root:
         if not is_root:
             raise ForbiddenError(
-                f"only root can let this node reload the container {name}",
+                f"only root can let this host reload the container {name}",
                 hint="repeat the command with sudo on the container's host; for a rootless engine, "
                 f"use: --to DIR -- podman exec {name} COMMAND",
             )

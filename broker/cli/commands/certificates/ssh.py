@@ -154,7 +154,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
     view = ctx.create_api_client().call(wire.GetSSHTrust())
     trust, is_krl = view.trust, what.endswith("krl")
     if not view.pin:
-        raise UnavailableError("this node has no trust bundle yet", hint="certmesh status")
+        raise UnavailableError("this host has no trust bundle yet", hint="certmesh status")
     if not is_krl and not trust.anchors.authorities:
         raise NotFoundError(
             "this mesh has not published its SSH CA keys yet",

@@ -105,7 +105,7 @@ def warn_of_unmatched_block(ctx: CLIContext, label: str) -> None:
 def _format_question(plan: wire.SSHRevocationAnswer, label: str, *, host: bool) -> str:
     keys = ", ".join(plan.fingerprints)
     if host:
-        return f"Permanently revoke {keys}? Members will refuse every host that uses this key."
+        return f"Permanently revoke {keys}? Hosts will refuse every host that uses this key."
     if not label:
         return f"Permanently revoke {keys}, even where authorized_keys lists it?"
     if plan.blocked:
@@ -158,7 +158,7 @@ def _print_revocation(
     for fingerprint in answer.fingerprints if answer.covers_keys else ():
         screen.line(f"{verb} {fingerprint}{f' of {label}' if label else ''}")
     if host:
-        screen.print_note("members with SSH enabled refuse this key once they have the revocation")
+        screen.print_note("hosts with SSH enabled refuse this key once they have the revocation")
         return
     if answer.covers_keys and answer.fingerprints:
         screen.print_note("enforcing hosts also refuse these keys in authorized_keys")

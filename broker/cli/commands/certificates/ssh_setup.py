@@ -63,7 +63,7 @@ def _load_own_setup(ctx: CLIContext) -> SSHSetup | None:
 @click.option("--dry-run", is_flag=True, help="Check the configuration and list the changes.")
 @pass_session
 def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: bool) -> int:
-    """Install a host certificate, and trust those of the other members.
+    """Install a host certificate, and trust those of the other hosts.
 
     First checks the running sshd, and says who would be affected. Without --allow, no user gains
     access. Run it again to apply a CA rollover or new domains; earlier options are kept.
@@ -159,7 +159,7 @@ def _print_ssh_enable_result(
         for file in files:
             ctx.screen.line(f"would write {file}")
     else:
-        served = "sshd serves a host certificate, which this node renews; " if host_key else ""
+        served = "sshd serves a host certificate, which this host renews; " if host_key else ""
         trust = "does not trust" if planned.client_problem else "trusts"
         ctx.screen.line(f"{served}ssh {trust} the mesh's hosts")
     logins = [("login", f"{name}: {', '.join(roles)}") for name, roles in setup.allow.items()]

@@ -235,7 +235,7 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
     """Return the root at `url` that matches `pin`, or without them this node's roots."""
     if bool(url) != bool(pin):
         raise click.UsageError(
-            "--url and --pin must be used together; `certmesh trust page` on a node prints both"
+            "--url and --pin must be used together; `certmesh trust page` on a host prints both"
         )
     if url:
         from broker.cli.truststore.download import download_trust_anchor  # noqa: PLC0415 (slow import)
@@ -245,7 +245,7 @@ def _load_trust_anchors(ctx: CLIContext, url: str, pin: str) -> tuple[TrustAncho
         raise NoMeshError(
             f"there is no certmesh node in {ctx.home}",
             hint="pass the correct --home, or add --url URL --pin HEX; `certmesh trust page` on a "
-            "node prints both",
+            "host prints both",
         )
     return load_node_trust_anchors(ctx)
 

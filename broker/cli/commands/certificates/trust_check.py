@@ -48,7 +48,7 @@ class TrustCheckResult(msgspec.Struct, frozen=True):
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.option("--enable/--disable", default=None, help="Turn the check on or off on this node.")
+@click.option("--enable/--disable", default=None, help="Turn the check on or off on this host.")
 @click.option(
     "--for",
     "proxy",
@@ -69,8 +69,8 @@ class TrustCheckResult(msgspec.Struct, frozen=True):
     "--allow",
     "holders",
     multiple=True,
-    metavar="HOLDER",
-    help="Permit only this guest, or member:HOST. Repeatable (default: every holder).",
+    metavar="NAME",
+    help="Permit only this device or service, or member:HOST. Repeatable (default: all).",
 )
 @click.option(
     "--listen", metavar="[ADDRESS:]PORT", help=f"With --enable (default: {DEFAULT_ADDRESS})."
@@ -89,7 +89,7 @@ def check(
 ) -> int:
     """Let a reverse proxy refuse revoked client certificates.
 
-    The proxy asks this node about every request, so a revocation applies within seconds, also to
+    The proxy asks this host about every request, so a revocation applies within seconds, also to
     open connections. Only the configuration goes to standard output. Exits with status 3 if the
     check is on but not being served.
     """
@@ -170,7 +170,7 @@ def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str
     if ctx.paths.timer.exists():
         raise ConflictError(
             "this node runs from a timer, so it cannot answer a proxy",
-            hint="run this command on a node that is always up",
+            hint="run this command on a host that is always up",
         )
     address = _parse_address(listen, "--listen") if listen else ctx.settings.listen.check
     values: dict[str, object] = {"listen.check": address or DEFAULT_ADDRESS}
@@ -185,7 +185,7 @@ def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:
     names = tuple(dict.fromkeys(n if "_" in n and "@" not in n else n.lower() for n in given))
     for name in names:
         if not _HOLDER.fullmatch(name):
-            message = f"{name!r} is neither a guest's label nor {MEMBER_PREFIX}HOST"
+            message = f"{name!r} is not a device, a service or {MEMBER_PREFIX}HOST"
             raise click.BadParameter(message, param_hint="--allow")
     if len(",".join(names)) > PERMITTED_LENGTH_MAX:
         message = f"the names exceed {PERMITTED_LENGTH_MAX} characters in total"
@@ -256,7 +256,7 @@ def _print_next_steps(
     ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget, *, is_restricted: bool
 ) -> None:
     if not is_restricted:
-        ctx.screen.print_note("every member and client guest passes; to name some, add --allow")
+        ctx.screen.print_note("every host and client certificate passes; to name some, add --allow")
     if site.url in ctx.settings.check.sites:
         ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
     else:
@@ -270,7 +270,7 @@ def _print_warnings(ctx: CLIContext, result: TrustCheckResult, *, enable: bool |
     elif not result.address and result.changed:
         ctx.screen.warn(
             ProblemCode.CHECK_DISABLED,
-            "a proxy that still asks this node now refuses every request",
+            "a proxy that still asks this host now refuses every request",
         )
     elif enable and not is_loopback(advertised_addresses.split_host_and_port(result.address)[0]):
         ctx.screen.warn(

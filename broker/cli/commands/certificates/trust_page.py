@@ -52,7 +52,7 @@ def page(
     if (enable or port) and ctx.paths.timer.exists():
         raise ConflictError(
             "this node runs from a timer, so it cannot serve the page",
-            hint="run this command on a node that is always up",
+            hint="run this command on a host that is always up",
         )
     change = shared_settings.Outcome(changed=False, is_running=False)
     if enable is not None or port:

@@ -47,7 +47,7 @@ def enable(ctx: CLIContext, *, port: int | None, mode: str | None, local: bool) 
     """Serve ACME on every key holder.
 
     This includes standbys that are added later. Exits with status 3 if the port does not open on
-    this node.
+    this host.
     """
     ctx.require_settings_file()
     if Supervisor(ctx.paths).list_programs() is not None:
@@ -140,7 +140,7 @@ def show(ctx: CLIContext) -> None:
         _print_endpoint_summary(ctx, endpoint)
         if address.name:
             ctx.screen.line()
-            ctx.screen.line(f"{address.name} must resolve to every CA node. Add these DNS records:")
+            ctx.screen.line(f"{address.name} must resolve to every CA host. Add these DNS records:")
             for server_type, lines in iter_dns_config_snippets(address):
                 ctx.screen.line()
                 ctx.screen.line(f"# {server_type}")
@@ -152,7 +152,7 @@ def show(ctx: CLIContext) -> None:
     elif not endpoint.named and not endpoint.url:
         ctx.screen.report(
             ProblemCode.ACME_NAME_MISSING,
-            f"this node's certificate does not include {address.name or 'the name of the CA'}: "
+            f"this host's certificate does not include {address.name or 'the name of the CA'}: "
             f"{ctx.format_command('cert renew')}",
         )
     for detail, remedy in () if ctx.json else find_ca_dns_problems(endpoint):
@@ -169,12 +169,12 @@ def _print_endpoint_summary(ctx: CLIContext, endpoint: ACMEEndpointsView) -> Non
         accepts += ", and any client that passes a challenge for an unused name"
     elif not endpoint.invited:
         accepts += ", and others after an operator approves their names"
-    state = f"listening on port {endpoint.port}" if endpoint.port else "disabled on this node"
+    state = f"listening on port {endpoint.port}" if endpoint.port else "disabled on this host"
     ctx.screen.print_label_value_pairs(
         (
             ("directory", get_ca_address(endpoint).directory_url),
             ("endpoint", state),
             ("accepts", accepts),
-            ("CA nodes", ", ".join(holder.host for holder in endpoint.holders)),
+            ("CA hosts", ", ".join(holder.host for holder in endpoint.holders)),
         )
     )

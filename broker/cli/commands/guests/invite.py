@@ -62,9 +62,9 @@ def invite(
 ) -> int:
     """Create credentials for an ACME client.
 
-    Prints the external account binding (EAB) key for the guest LABEL. A new guest needs at least
-    one name or domain; for an existing guest, they are added. Repeating the command prints the same
-    key, which is valid until the guest is revoked.
+    Prints the external account binding (EAB) key for the device LABEL. A new one needs at least
+    one name or domain; for an existing one, they are added. Repeating the command prints the same
+    key, which is valid until the device is revoked.
     """
     if output and client is None:
         raise click.UsageError("--output requires --for CLIENT")
@@ -141,5 +141,5 @@ def _report_if_acme_disabled(ctx: CLIContext, port: int) -> None:
     if not port:
         command = ctx.format_command("acme enable")
         ctx.screen.report(
-            ProblemCode.ACME_DISABLED, f"ACME is disabled on this node; to enable it: {command}"
+            ProblemCode.ACME_DISABLED, f"ACME is disabled on this host; to enable it: {command}"
         )

@@ -156,7 +156,7 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
     if not created.uses:
         yield f"single-use invite for {created.host}, valid until {until}"
         if rejoin:
-            yield "the host that uses this invite replaces the existing member with that name"
+            yield "the host that uses this invite replaces the existing host with that name"
         yield "on the new host, run:  sudo certmesh join 'INVITE'"
         return
     source = f" from {', '.join(created.networks)}" if created.networks else ""
@@ -249,7 +249,7 @@ def revoke(ctx: CLIContext, *, invite_id: str, members: bool) -> None:
     if not ctx.json:
         ctx.screen.line(f"invite {short_id(resolved_id)} revoked")
         if members:
-            ctx.screen.line(f"revoked members: {', '.join(hosts) or 'none were left'}")
+            ctx.screen.line(f"revoked hosts: {', '.join(hosts) or 'none were left'}")
     report = enforcement.Report(ctx).finish(
         ["key_holders", "nodes", "proxies"] if members else ["key_holders"]
     )
@@ -276,7 +276,7 @@ def _resolve_id(api: APIClient, query: str) -> str:
 
 def _revoke_with_members(ctx: CLIContext, api: APIClient, invite_id: str) -> InviteRevocation:
     if hosts := api.call(RevokeInviteWithMembers(invite_id, dry_run=True)).members:
-        question = f"Permanently revoke the invite and its members {', '.join(hosts)}?"
+        question = f"Permanently revoke the invite and its hosts {', '.join(hosts)}?"
         ctx.confirm(question, "nothing was revoked")
     result = api.call(RevokeInviteWithMembers(invite_id))
     if result.key_holders:

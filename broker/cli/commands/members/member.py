@@ -35,7 +35,7 @@ _WAIT_OPTION = click.option(
     type=DURATION,
     default=None,
     metavar="DUR",
-    help="Wait up to DUR for all online nodes to enforce the revocation.",
+    help="Wait up to DUR for all online hosts to enforce the revocation.",
 )
 _format_hosts = partial(abbreviate_list, limit=10)
 DEFAULT_WAIT_MS = 4_000
@@ -44,16 +44,14 @@ DEFAULT_WAIT_MS = 4_000
 
 @click.group(cls=CommandGroup)
 def member() -> None:
-    """List, revoke, reinstate or rename members."""
+    """List, revoke, reinstate or rename hosts."""
 
 
 @member.command("list")
 @click.option("--after", default="", metavar="HOST", help="Start after this host.")
-@click.option("--limit", default=500, show_default=True, help="Maximum number of members to list.")
+@click.option("--limit", default=500, show_default=True, help="Maximum number of hosts to list.")
 @click.option("--sort", type=click.Choice(["host", "expiry"]), default="host", show_default=True)
-@click.option(
-    "--expiring", type=DURATION, metavar="DUR", help="Only members that expire within DUR."
-)
+@click.option("--expiring", type=DURATION, metavar="DUR", help="Only hosts that expire within DUR.")
 @click.option(
     "--state",
     default="",
@@ -74,7 +72,7 @@ def list_(
     state: str,
     role: str,
 ) -> None:
-    """List members, sorted by name or expiry date.
+    """List hosts, sorted by name or expiry date.
 
     The expiry date is that of the certificate the host actually serves. As in `status`, --expiring
     also considers the host's CRL and the CA certificate, because services fail when any of them
@@ -90,7 +88,7 @@ def list_(
     table.print_member_table(ctx.screen, view.members, wall_clock_s())
     if view.next_after:
         ctx.screen.print_note(
-            f"{view.total} members in total; for the next page, use --after {view.next_after}"
+            f"{view.total} hosts in total; for the next page, use --after {view.next_after}"
         )
 
 
@@ -98,7 +96,7 @@ def list_(
 @click.argument("host", type=HOST)
 @pass_session
 def show(ctx: CLIContext, *, host: str) -> None:
-    """Show one member and its certificates."""
+    """Show one host and its certificates."""
     view = ctx.create_api_client().call(GetMember(host))
     if ctx.json:
         ctx.screen.print_json("member-show", to_json_value(view))
@@ -134,9 +132,9 @@ def show(ctx: CLIContext, *, host: str) -> None:
 @_WAIT_OPTION
 @pass_session
 def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Duration | None) -> int:
-    """Permanently revoke a member and all its certificates.
+    """Permanently revoke a host and all its certificates.
 
-    With --wait, exits with status 8 if an online node does not enforce the revocation in time.
+    With --wait, exits with status 8 if an online host does not enforce the revocation in time.
     """
     if not dry_run:
         ctx.confirm(f"Permanently revoke {host} and all its certificates?", "nothing was revoked")
@@ -193,9 +191,9 @@ def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
 @_WAIT_OPTION
 @pass_session
 def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
-    """Show which nodes enforce a member's revocation.
+    """Show which hosts enforce the revocation of HOST.
 
-    Exits with status 0 if all online nodes enforce it, or 8 if some do not yet.
+    Exits with status 0 if all online hosts enforce it, or 8 if some do not yet.
     """
     answer = ctx.create_api_client().call(GetRevocationPropagation(host))
     wait_ms = 0 if wait is None else wait.ms
@@ -212,9 +210,9 @@ def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
 def reinstate(ctx: CLIContext, *, host: str) -> int:
     """Allow a revoked host name to join again.
 
-    The host joins as a new member. Its old identity and certificates stay revoked.
+    The host joins with a new identity. Its old identity and certificates stay revoked.
     """
-    ctx.confirm(f"Allow {host} to join again as a new member?")
+    ctx.confirm(f"Allow {host} to join again as a new host?")
     api = ctx.create_api_client()
     result = ctx.unless_done(lambda: api.call(ReinstateMember(host)))
     if ctx.json:
@@ -232,7 +230,7 @@ def reinstate(ctx: CLIContext, *, host: str) -> int:
 @click.option("--dry-run", is_flag=True, help="Show the resulting names without changing them.")
 @pass_session
 def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
-    """Rename a member. It keeps its identity and renews its certificate automatically."""
+    """Rename a host. It keeps its identity and renews its certificate automatically."""
     question = f"Rename {host} to {new_host}? Clients will have to use the new name."
     if not dry_run:
         ctx.confirm(question)
@@ -248,7 +246,7 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
     ctx.screen.line(f"{host} {verb} {view.member.host}: {', '.join(view.member.sans)}")
     if not dry_run:
         ctx.screen.print_note(
-            "the member adopts the new name at its next heartbeat, then renews its certificate"
+            "the host adopts the new name at its next heartbeat, then renews its certificate"
         )
     return Exit.OK
 
@@ -271,9 +269,9 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
 def names(
     ctx: CLIContext, *, host: str, add: tuple[str, ...], remove: tuple[str, ...], dry_run: bool
 ) -> None:
-    """Show or change the SANs in a member's certificate.
+    """Show or change the SANs in a host's certificate.
 
-    The member gets a new certificate automatically, immediately if the primary can reach it.
+    The host gets a new certificate automatically, immediately if the primary can reach it.
     """
     api = ctx.create_api_client()
     view = None

@@ -18,7 +18,7 @@ DISCOVERED_HEADINGS = ("SERVICE", "ADDRESS", "ROLE", "TERM")
 @click.command(cls=CommandWithGlobalOptions)
 @pass_session
 def peers(ctx: CLIContext) -> None:
-    """Show the other CA nodes and those discovered by mDNS."""
+    """Show the other CA hosts and those discovered by mDNS."""
     view = ctx.create_api_client().call(ListPeers())
     screen = ctx.screen
     if ctx.json:
@@ -27,7 +27,7 @@ def peers(ctx: CLIContext) -> None:
     if view.sightings:
         screen.print_table(PROBE_HEADINGS, [_format_probe_row(probe) for probe in view.sightings])
     else:
-        screen.line("no other CA nodes have been probed")
+        screen.line("no other CA hosts have been probed")
     if view.hints:
         screen.line()
         screen.line("discovered by mDNS (not verified):")

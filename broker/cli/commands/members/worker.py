@@ -49,7 +49,7 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     )
     if not listen:
         ctx.screen.print_note(
-            "this node does not listen for remote workers: set workers under [listen] (for "
+            "this host does not listen for remote workers: set workers under [listen] (for "
             "example 0.0.0.0:7645), then run certmesh down, then certmesh up"
         )
     if view.host == api.call(GetNode()).host:
@@ -114,5 +114,5 @@ def list_(ctx: CLIContext) -> None:
     )
     message = f"listening for remote workers on {view.listen}"
     ctx.screen.print_note(
-        message if view.listen else "this node is not listening for remote workers"
+        message if view.listen else "this host is not listening for remote workers"
     )

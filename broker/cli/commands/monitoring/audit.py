@@ -86,8 +86,8 @@ def _abbreviate_field(name: str, value: object) -> str:
 def verify(ctx: CLIContext, *, export: Path | None) -> int:
     """Verify the hash chain of the audit log.
 
-    Recomputes the chain from the first entry and compares it with the hashes that members have
-    recorded. Exits with status 1 if the chain is broken or a member has recorded a different one.
+    Recomputes the chain from the first entry and compares it with the hashes that hosts have
+    recorded. Exits with status 1 if the chain is broken or a host has recorded a different one.
     """
     if export is not None:
         return _verify_audit_export_file(ctx, export)
@@ -109,7 +109,7 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
         command = ctx.format_command("audit show")
         ctx.screen.line(f"      entries were lost or replaced; look for audit.broken in {command}")
     elif verdict.witnesses:
-        ctx.screen.line(f"ok    confirmed by {format_count(verdict.witnesses, 'member')}")
+        ctx.screen.line(f"ok    confirmed by {format_count(verdict.witnesses, 'host')}")
     return Exit.OK if is_intact and not contradicting else Exit.FAILED
 
 

@@ -182,7 +182,7 @@ def disable(ctx: CLIContext, *, local: bool) -> None:
 @click.option(
     "--serial",
     callback=_parse_serial,
-    help="Use this existing client certificate of the guest PERSON instead of making one.",
+    help="Use this existing client certificate of PERSON instead of making one.",
 )
 @click.option("-o", "--output", default="", metavar="FILE", help="File (default: PERSON.p12).")
 @click.option("--lifetime", type=DURATION, help="Validity of a new certificate (default: 365d).")

@@ -36,7 +36,7 @@ NAME_COLUMN_WIDTH = 16
 )
 @pass_session
 def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
-    """Diagnose problems with this node and suggest fixes.
+    """Diagnose problems with this host and suggest fixes.
 
     Works while the node is stopped. Exit status: 0 no problems, 3 warnings or failures, 6 no node
     found.

@@ -175,7 +175,7 @@ def _share_target(
         unlock, share = ctx.format_command("ca unlock"), ctx.format_command("config share")
         ctx.screen.warn(
             ProblemCode.NOTIFY_NOT_SHARED,
-            f"the CA is locked, so only this node gets the target: {unlock}; {share}",
+            f"the CA is locked, so only this host gets the target: {unlock}; {share}",
         )
         return None
     except shared_settings.CANNOT_SHARE_NOW as refusal:

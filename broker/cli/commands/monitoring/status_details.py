@@ -33,12 +33,12 @@ def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[st
             (
                 f"mesh {mesh.name}",
                 (
-                    "this node was removed from the mesh; showing the last known state "
+                    "this host was removed from the mesh; showing the last known state "
                     f"({_format_election_term(view)})"
                 ),
             ),
             (
-                "this node",
+                "this host",
                 f"{node.host}  removed (was {node.role})   {describe_own_certificate(view)}",
             ),
             ("continuity", _describe_ca_outage_tolerance(view)),
@@ -50,7 +50,7 @@ def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[st
         parts.append(f"enrollment {_describe_enrollment(view)}")
     return [
         (f"mesh {mesh.name}", "   ".join(parts)),
-        ("this node", f"{node.host}  {_describe_role(view)}   {describe_own_certificate(view)}"),
+        ("this host", f"{node.host}  {_describe_role(view)}   {describe_own_certificate(view)}"),
         ("continuity", _describe_ca_outage_tolerance(view)),
     ]
 
@@ -87,7 +87,7 @@ def _describe_role(view: StatusView) -> str:
 def _describe_ca(view: StatusView) -> str:
     term = _format_election_term(view)
     labels = {"unlocked": f"CA ok (unlocked, {term})", "locked": f"CA LOCKED ({term})"}
-    return labels.get(view.node.ca, f"CA on another node ({term})")
+    return labels.get(view.node.ca, f"CA on another host ({term})")
 
 
 def _format_election_term(view: StatusView) -> str:
@@ -114,21 +114,21 @@ def describe_own_certificate(view: StatusView) -> str:
 def _describe_ca_outage_tolerance(view: StatusView) -> str:
     """Describe how long certificates stay valid if the CA goes offline."""
     if view.node.put_out:
-        return "none: this node was removed from the mesh"
+        return "none: this host was removed from the mesh"
     if view.survives_until is None:
-        return "unknown until members have certificates"
+        return "unknown until hosts have certificates"
     many, budget, first = (
         view.member_count > 1,
         _describe_outage_budget_status(view.outage),
         _get_first_expiring_cert_or_crl(view),
     )
-    owner = "a member's" if many else "this node's"
+    owner = "a host's" if many else "this host's"
     if deployment := name_first_expiring_deployment(view):
         owner, first = "the", f"certificate of {deployment}"
     if view.survives_until <= view.now:
         expired = f"{owner} {first}"
         return f"{expired} has expired" + (f" ({budget})" if budget else "")
-    subject = "every member" if many else "this node"
+    subject = "every host" if many else "this host"
     remaining = ", ".join(filter(None, (format_duration(view.survives_until - view.now), budget)))
     expiry_date = format_expiry(view.survives_until, view.now)
     cause = "" if first == "certificate" else f"; the {first} expires first"
@@ -164,4 +164,4 @@ def _describe_members_below_outage_budget(outage: OutageToleranceView) -> str:
     """Name the member least able to outlast a CA outage, with a count if several fall short."""
     if outage.short_members <= 1:
         return outage.weakest
-    return f"{format_count(outage.short_members, 'member')} (worst: {outage.weakest})"
+    return f"{format_count(outage.short_members, 'host')} (worst: {outage.weakest})"

@@ -185,7 +185,7 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
         _print_row(screen, "note", caveat)
     if view.unshared:
         text = f"set only on this host: {', '.join(view.unshared)}"
-        _print_row(screen, "note", f"{text}; for every CA host: certmesh config share")
+        _print_row(screen, "note", f"{text}; for every key holder: certmesh config share")
     if view.root_key_note:
         _print_row(screen, "note", view.root_key_note)
 

@@ -26,7 +26,7 @@ class SharingResult(msgspec.Struct, frozen=True):
 @click.argument("names", nargs=-1, type=FEATURE, metavar="[FEATURE]...")
 @pass_session
 def share(ctx: CLIContext, *, names: tuple[str, ...]) -> None:
-    """Apply this node's own settings to every key holder.
+    """Apply this host's own settings to every key holder.
 
     Moves the settings for ACME, the dashboard, the trust page, alerts and the backup schedule from
     certmesh.toml to the mesh. Other key holders may then open ports. FEATURE limits that to acme,
@@ -52,9 +52,9 @@ def share(ctx: CLIContext, *, names: tuple[str, ...]) -> None:
     if ctx.json:
         ctx.screen.print_json("config-share", to_json_value(result))
     elif changes:
-        ctx.screen.line(f"every key holder now uses this node's settings for {_list(result)}")
+        ctx.screen.line(f"every key holder now uses this host's settings for {_list(result)}")
     else:
-        ctx.screen.line("this node has no settings of its own to share")
+        ctx.screen.line("this host has no settings of its own to share")
 
 
 @click.command(cls=CommandWithGlobalOptions)

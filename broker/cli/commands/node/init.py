@@ -69,7 +69,7 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
     "--host-domain",
     default="",
     metavar="DOMAIN",
-    help="Give every member the name HOST.DOMAIN, such as nas.lan. Implies --domain.",
+    help="Give every host the name HOST.DOMAIN, such as nas.lan. Implies --domain.",
 )
 @network_option
 @click.option(
@@ -147,10 +147,10 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 @add_node_options
 @pass_session
 def init(ctx: CLIContext, /, **options: Any) -> int:
-    """Create a new mesh with this node as its CA.
+    """Create a new mesh with this host as its CA.
 
     On a terminal, prompts for NAME, the profile and the domains if they are not given; all have
-    defaults. The passphrase, TOTP key and recovery secret are shown only once. A failed attempt is
+    defaults. The passphrase, TOTP key and recovery kit are shown only once. A failed attempt is
     rolled back.
 
     Exit status: 0 created or already exists, 3 created but the recovery kit could not be written,
@@ -246,7 +246,7 @@ def _apply_node_name_from_environment(ctx: CLIContext, node: NodeOptions) -> Nod
     if name and node.node_name not in {"", name}:
         ctx.screen.warn(
             ProblemCode.SETTINGS_OVERRIDDEN,
-            f"{NODE_NAME_VARIABLE} overrides --node-name: this node is {name}",
+            f"{NODE_NAME_VARIABLE} overrides --node-name: this host is {name}",
         )
         return msgspec.structs.replace(node, node_name=name)
     return node
@@ -271,7 +271,7 @@ def _report_mesh_already_exists(ctx: CLIContext, membership: Membership) -> None
         return
     ctx.screen.line(
         f'mesh "{membership.mesh_name}" already exists; '
-        f"this node is {membership.host}, domain {domain}"
+        f"this host is {membership.host}, domain {domain}"
     )
     ctx.screen.print_note(f"nothing was changed; next: {ctx.format_command('up')}")
 
@@ -369,7 +369,7 @@ def _print_new_mesh(
     screen = ctx.screen
     screen.report_all(created.problems)
     screen.line(
-        f'mesh "{created.name}" created; this node is {created.host}, domain {created.domain}'
+        f'mesh "{created.name}" created; this host is {created.host}, domain {created.domain}'
     )
     screen.line()
     rows = _build_new_mesh_summary_rows(ctx, created, words, profile)
@@ -430,7 +430,7 @@ def _build_permitted_name_rows(
 
 
 def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, str]]:
-    """Return the rows that show the recovery secret, unless it went to a recovery kit file."""
+    """Return the rows that show the recovery kit, unless it went to a recovery kit file."""
     if not created.recovery:
         return []
     first, *others = recovery_kit.format_secret_lines(created.recovery)

@@ -50,7 +50,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
         require_no_ca_key(ctx, membership)
         if ctx.settings.ssh.enabled:
             raise errors.ConflictError(
-                "SSH is enabled, and other members would refuse this host's revoked certificate",
+                "SSH is enabled, and other hosts would refuse this host's revoked certificate",
                 hint=f"first run: sudo {ctx.format_command('ssh disable')}",
             )
         guard.require_disabled(ctx)
@@ -138,7 +138,7 @@ def _format_how_ca_node_can_leave(ctx: CLIContext, host: str, node: NodeView | N
             f"certmesh standby remove {host}; then run this command again"
         )
     return (
-        f"this is the only CA node; to destroy {node.mesh.name if node.mesh else 'the mesh'} and "
+        f"this is the only CA host; to destroy {node.mesh.name if node.mesh else 'the mesh'} and "
         f"start over: {ctx.format_command('ca destroy')}, then {ctx.format_command('init')}"
     )
 

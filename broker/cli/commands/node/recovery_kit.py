@@ -34,8 +34,8 @@ secret
 
 What it is
     With this page and a backup file, you can restore the CA on a new machine, even without the
-    passphrase. Anyone who has this page and the disk of a CA node can do the same. Store it in a
-    safe place, separately from the backups. The secret also opens the root key on any CA node,
+    passphrase. Anyone who has this page and the disk of a CA host can do the same. Store it in a
+    safe place, separately from the backups. The secret also opens the root key on any CA host,
     for `certmesh ca renew` and `certmesh ca reissue`. Once a standby has taken over, nothing else
     opens that key. If you lose the passphrase: certmesh ca slot add passphrase --kit
 
@@ -43,7 +43,7 @@ How to use it
     1. Install certmesh on the new machine. Copy a backup file (*.cmbackup) there.
     2. certmesh backup verify FILE --kit-file -        checks the backup without restoring it
     3. certmesh backup restore FILE --kit-file -       enter the secret, or replace - with a file
-    4. certmesh up                                     the CA polls the members, then resumes
+    4. certmesh up                                     the CA polls the hosts, then resumes
 
     The last group is a checksum that detects typing errors. Case and spaces are ignored.
 """

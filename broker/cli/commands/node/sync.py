@@ -40,7 +40,7 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
     is running. --timeout limits the run (default: 10m).
 
     Exit status: 0 everything is current, 3 something needs attention (such as a failed hook or
-    deployment), 4 no CA answered.
+    service), 4 no CA answered.
     """
     check_node_can_run_from_timer(ctx, every)
     paths = ctx.paths
@@ -85,7 +85,7 @@ def check_node_can_run_from_timer(ctx: CLIContext, every: Duration | None) -> No
         return
     if (ctx.paths.authority / "keys.sealed").exists():
         raise ConflictError(
-            "this node holds the CA key, so it must keep running; only a plain member can run "
+            "this host holds the CA key, so it must keep running; only a plain member can run "
             "from a timer",
             hint=f"{ctx.format_command('up')}; for a standby, certmesh standby remove HOST on the "
             "primary makes it a plain member",

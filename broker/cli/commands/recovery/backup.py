@@ -161,9 +161,9 @@ def verify(ctx: CLIContext, file: Path, *, kit_file: str | None) -> None:
 @add_node_options
 @pass_session
 def restore(ctx: CLIContext, /, **args: Any) -> int:
-    """Restore a CA node from a backup and the recovery kit.
+    """Restore a CA host from a backup and the recovery kit.
 
-    Never overwrites an existing node. After `certmesh up`, the restored node asks all members for
+    Never overwrites an existing node. After `certmesh up`, the restored node asks all hosts for
     changes since the backup before it serves requests.
     """
     options, file = pop_node_options(args), Path(args["file"])
@@ -250,7 +250,7 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         return
     screen.line()
     screen.line(
-        f"restored {info.host} on this machine; it will poll the members before serving requests"
+        f"restored {info.host} on this machine; it will poll the hosts before serving requests"
     )
     if not info.unlocks:
         screen.line("the CA is locked; after each start, run: certmesh ca unlock")
@@ -267,6 +267,6 @@ def _describe_backup_contents(info: RestoreResult) -> str:
     if not info.opened:
         return "not decrypted (no recovery kit given)"
     return (
-        f"{info.rows} journal entries, {format_count(info.members, 'member')}; "
+        f"{info.rows} journal entries, {format_count(info.members, 'host')}; "
         "keys and hash chain verified"
     )

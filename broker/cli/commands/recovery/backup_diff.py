@@ -39,7 +39,7 @@ def compare_backup_with_mesh(ctx: CLIContext, backup: RestoreResult) -> Iterator
             "this mesh", "warn" if problem == MID_ROLLOVER_PROBLEM else "fail", problem, hint
         )
     else:
-        yield DrillCheckResult("this mesh", "ok", "the members trust the CA in this backup")
+        yield DrillCheckResult("this mesh", "ok", "the hosts trust the CA in this backup")
     if problem in {"", MID_ROLLOVER_PROBLEM}:
         yield _check_for_newer_members(ctx, backup)
 
@@ -50,7 +50,7 @@ def _check_for_newer_members(ctx: CLIContext, backup: RestoreResult) -> DrillChe
         members = fetch_members(ctx.create_api_client(), ALL_MEMBERS_QUERY).members
     except MeshError as error:
         return DrillCheckResult(
-            "joined since", "skip", f"cannot list the members: {error.detail}", error.hint
+            "joined since", "skip", f"cannot list the hosts: {error.detail}", error.hint
         )
     active = (member for member in members if member.state != "revoked")
     new_hosts = [member.host for member in active if (member.joined_at or 0) > backup.created_at]

@@ -44,9 +44,9 @@ def schedule(
         result = ScheduleResult(backup.every.ms, backup.keep, changed, holders)
         ctx.screen.print_json("backup-schedule", to_json_value(result))
         return
-    scope = outcome.scope if outcome else "on this node"
+    scope = outcome.scope if outcome else "on this host"
     if not ctx.paths.authority.exists():
-        ctx.screen.line("this node makes no backups, because it is not a key holder")
+        ctx.screen.line("this host makes no backups, because it is not a key holder")
     elif backup.every.ms:
         interval = format_duration_exact(backup.every.ms)
         ctx.screen.line(

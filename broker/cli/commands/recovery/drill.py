@@ -81,8 +81,8 @@ def _check_sign_in(ctx: CLIContext) -> Iterator[DrillCheckResult]:
 def expiry(ctx: CLIContext) -> int:
     """Test whether every certificate can be renewed in time.
 
-    Simulates a renewal for each member, which reveals a CA that expires too soon or a name that the
-    policy no longer allows. Run this on a CA node. Exit status: 0 passed, 3 passed with warnings, 1
+    Simulates a renewal for each host, which reveals a CA that expires too soon or a name that the
+    policy no longer allows. Run this on a CA host. Exit status: 0 passed, 3 passed with warnings, 1
     failed.
     """
     require_mesh_membership(ctx)
@@ -102,7 +102,7 @@ def _check_members_outlast_ca_outage(ctx: CLIContext) -> DrillCheckResult:
         return DrillCheckResult("continuity", "skip", error.detail, error.hint)
     if outage is None:
         return DrillCheckResult(
-            "continuity", "skip", "this information is available only on a CA node"
+            "continuity", "skip", "this information is available only on a CA host"
         )
     remaining = format_duration(max(0, (outage.survives_until or 0) - wall_clock_s()))
     weakest = outage.deployment or outage.weakest

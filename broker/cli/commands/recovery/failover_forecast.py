@@ -78,10 +78,10 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         yield self._build_takeover_time_result()
         if self.has_ocsp and self._is_two_node_mesh and self.successor_standby is not None:
             detail = (
-                "in a two-node mesh, OCSP answers tryLater for valid certificates while either "
-                "node is down"
+                "in a two-host mesh, OCSP answers tryLater for valid certificates while either "
+                "host is down"
             )
-            hint = "add a third node that is always on"
+            hint = "add a third host that is always on"
             yield DrillCheckResult("OCSP", "warn", detail, hint)
         if self.view.root_key is not None:
             yield self._build_root_key_result(self.view.root_key)
@@ -106,8 +106,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             )
             name = f"standby {standby.host}"
             if standby.state == "ready" and standby.host not in self.report.standbys:
-                detail = f"ready, but missing from this node's roster: {state_text}"
-                yield DrillCheckResult(name, "warn", detail, "certmesh standby sync, on this node")
+                detail = f"ready, but missing from this host's roster: {state_text}"
+                yield DrillCheckResult(name, "warn", detail, "certmesh standby sync, on this host")
             elif standby.missed_by:
                 hint = f"certmesh doctor, on {standby.missed_by[0]}"
                 yield DrillCheckResult(
@@ -147,7 +147,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         if self._unreachable_higher_priority_standby is not None:
             detail = (
                 f"{self._unreachable_higher_priority_standby.host} would take over first, but "
-                "other nodes "
+                "other hosts "
                 "cannot reach it"
             )
             return DrillCheckResult(
@@ -224,11 +224,11 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         )
         if self._is_two_node_mesh and settings.lone_pair == "caretaker":
             hint = (
-                "add a third node, or after a failover run on the new primary: certmesh standby "
+                "add a third host, or after a failover run on the new primary: certmesh standby "
                 "promote"
             )
             pair_detail = (
-                f"{detail}; in a two-node mesh, {successor.host} cannot enroll hosts until it is "
+                f"{detail}; in a two-host mesh, {successor.host} cannot enroll hosts until it is "
                 "confirmed"
             )
             return DrillCheckResult("takeover time", "warn", pair_detail, hint)
@@ -238,12 +238,12 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         """Return the drill result that says how long members keep working without any CA."""
         until = self.report.survives_until
         if until is None:
-            return DrillCheckResult("without any CA", "warn", "no member has a certificate yet")
+            return DrillCheckResult("without any CA", "warn", "no host has a certificate yet")
         if until <= self.now:
             hint = "to see which one: certmesh member list"
             return DrillCheckResult("without any CA", "fail", "a certificate has expired", hint)
         detail = (
-            f"all members keep working until {format_rfc3339(until)} "
+            f"all hosts keep working until {format_rfc3339(until)} "
             f"({format_duration(until - self.now)})"
         )
         if (until - self.now) * 1000 < (self.takeover_ms or 0):

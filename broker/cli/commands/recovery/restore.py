@@ -63,7 +63,7 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
     file = file or _find_newest_backup(ctx)
     if file is None:
         hint = ctx.format_command("backup create")
-        yield DrillCheckResult("backup", "fail", "no backup found on this node", hint)
+        yield DrillCheckResult("backup", "fail", "no backup found on this host", hint)
         return
     try:
         with create_temporary_node_home() as paths:
@@ -74,14 +74,14 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
             if any(step.state == "fail" for step in comparison):
                 return
             if not kit:
-                hint = "add --kit-file PATH with the recovery secret that `certmesh init` printed"
+                hint = "add --kit-file PATH with the recovery kit that `certmesh init` printed"
                 yield DrillCheckResult(
                     "kit", "warn", "no recovery kit given, so the backup was not decrypted", hint
                 )
                 return
             detail = (
                 f"decrypted the backup: {info.rows} journal entries, "
-                f"{format_count(info.members, 'member')}"
+                f"{format_count(info.members, 'host')}"
             )
             yield DrillCheckResult("kit", "ok", detail)
             restored = verify_or_restore_backup(

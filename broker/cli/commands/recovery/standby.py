@@ -75,7 +75,7 @@ def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str])
     screen = ctx.screen
     primary = view.primary or "unknown"
     headline = ("primary", f"{primary}   term {view.term}   mode {view.mode}")
-    screen.print_label_value_pairs([headline, ("this node", f"{view.host}   {view.phase}")])
+    screen.print_label_value_pairs([headline, ("this host", f"{view.host}   {view.phase}")])
     screen.line()
     screen.print_table(
         standby_text.HEADINGS,
@@ -206,7 +206,7 @@ def remove(ctx: CLIContext, *, host: str) -> int:
 @click.option(
     "--force",
     is_flag=True,
-    help="Promote even if this node is behind or isolated. The CA must be unlocked.",
+    help="Promote even if this host is behind or isolated. The CA must be unlocked.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what would happen.")
 @click.option(
@@ -223,7 +223,7 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     primary in restricted mode) or an isolated primary, this confirms that the other key holders are
     down and lifts the restrictions. --force may lose changes that only the old primary has.
     """
-    question = "Promote this node even though it may be behind or isolated?"
+    question = "Promote this host even though it may be behind or isolated?"
     if force and not dry_run:
         ctx.confirm(question)
     api, started_ms = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS), boottime_ms()

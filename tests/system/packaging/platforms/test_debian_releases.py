@@ -49,7 +49,7 @@ def test_site_and_login_work_with_the_bundled_python(host):
     versions = run_json(host, "certmesh", "version")
     assert versions["python"].startswith("3.13.")
     assert versions["bundled"].startswith("revision 1")
-    assert "heap sharing is active" in host.run("certmesh", "doctor").stdout
+    assert "memory sharing is active" in host.run("certmesh", "doctor").stdout
     assert host.check_output("dpkg", "--verify", "certmesh") == ""
 
 

@@ -1,0 +1,21 @@
+"""Help speaks of hosts, services, devices and people, whatever the code calls them."""
+
+import re
+
+from broker.cli.root_command import root
+from tests.cli.command_tree import walk_commands
+
+COMMAND = re.compile(r"`[^`]*`|certmesh \w+")
+RETIRED = re.compile(
+    r"\b(?:guests?|(?<!key )holders?|deployments?|recovery secret|(?:CA|other|another) nodes?)\b",
+    re.IGNORECASE,
+)
+
+
+def test_help_uses_no_retired_noun() -> None:
+    found = []
+    for words, command in walk_commands(root):
+        texts = [getattr(p, field, "") for p in command.params for field in ("help", "metavar")]
+        prose = " ".join(" ".join(filter(None, (command.help, *texts))).split())
+        found += [(" ".join(words), noun) for noun in RETIRED.findall(COMMAND.sub("", prose))]
+    assert set(found) <= {("doctor", "deployments")}  # the released name of a check
