@@ -226,7 +226,7 @@ class CLIContext:
 
     def adapt_commands(self, text: str) -> str:
         """Rewrite the commands in a message so that this user can paste them."""
-        if "certmesh " not in text:
+        if shell.PROGRAM not in text:
             return text
         found = shell.detect()
         if self.node_option:

@@ -115,7 +115,8 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
     remaining = tuple(entry for entry in plan.stale if entry.program.group not in changed_groups)
     restarter = reload_plan.RollingRestart(supervisor, ctx.create_api_client(), deadline_ms)
     for entry in remaining:
-        ctx.screen.print_note(f"restarting {entry.program.name}{format_changed_sections(entry)}")
+        cause = format_changed_sections(entry) if ctx.verbose else ""
+        ctx.screen.print_note(f"restarting {entry.program.name}{cause}")
         restarter.restart(entry.program)
     for program in supervisor.list_programs() or ():
         if program.group in changed_groups and program.service in OPTIONAL_SERVICES:

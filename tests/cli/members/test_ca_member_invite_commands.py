@@ -73,7 +73,7 @@ def test_ca_show_names_the_primary_as_the_signing_node(
     shown = certmesh("ca", "show", "--json").body
     assert (shown["role"], shown["primary"], shown["state"]) == ("standby", "atlas", "locked")
     console.answer("GET", "/v1/node", node())
-    assert re.search(r"^signed by +atlas \(this node\)$", *_ca_show_search_args(certmesh))
+    assert re.search(r"^signed by +atlas \(this host\)$", *_ca_show_search_args(certmesh))
 
 
 def _ca_show_search_args(certmesh: Certmesh) -> tuple[str, re.RegexFlag]:

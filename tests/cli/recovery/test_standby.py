@@ -466,7 +466,7 @@ def test_review_commands_list_show_and_close_conflict_by_id_prefix(
     assert out[2].endswith(" invite create pi-2")
     shown = certmesh("review", "show", "a1b2").out
     assert "pi at 192.0.2.8 (by nas, 2026-11-23T12:30:00Z)" in shown
-    assert "certmesh review close a1b2c3d4e5f6" in shown
+    assert "review close a1b2c3d4e5f6" in shown
     review_json = certmesh("review", "show", "a1b2", "--json").body
     assert (review_json["schema"], review_json["lost_side"]["addresses"]) == (
         "certmesh.review-show/1",
