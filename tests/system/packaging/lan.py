@@ -41,6 +41,13 @@ class LAN:
         line = [*self._enter, "sh", "-ec", f"PATH=$PATH:{PATH}\n{script}", "sh", *arguments]
         return subprocess.run(line, capture_output=True, text=True, check=False, timeout=300)
 
+    def run_client_of(
+        self, host: SystemdContainer, script: str, *arguments: str
+    ) -> subprocess.CompletedProcess[str]:
+        """Run a script from the laptop's address, with a container's programs and files."""
+        enter = f'nsenter --target={host.pid} --mount --root env -i --chdir=/ PATH={PATH} "$@"'
+        return self.run_on_laptop(enter, "sh", "-c", script, "sh", *arguments)
+
     def connect(self, host: SystemdContainer, name: str, address: str) -> None:
         """Plug in a container after each boot."""
         script = """
