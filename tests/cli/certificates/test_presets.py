@@ -1,6 +1,7 @@
 """`cert add --for` prints a whole sample only where it cannot disturb the server."""
 
 import socket
+import subprocess
 from ipaddress import ip_address
 
 import pytest
@@ -149,3 +150,35 @@ def test_mosquitto_keeps_the_former_directory_only_where_it_is_used(tmp_path, la
     options = dict.fromkeys(("place", "owner", "unit", "command", "probes"), "") | {"label": label}
     replace(presets.load("debian")["mosquitto"], **moved).fill_in(options)
     assert options["place"] == f"{'/etc/mosquitto/certs' if label == 'new' else tmp_path}/{label}"
+
+
+def run_shell(script):
+    return subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("name", ["mariadb", "slapd"])
+def test_refused_step_does_not_restart_the_server(name):
+    done = run_shell('sudo() { echo "$1"; false; }\n' + presets.load("debian")[name].setup)
+    assert (done.returncode, len(done.stdout.split())) == (1, 1)
+
+
+@pytest.mark.parametrize("own", [{}, {"pveproxy-ssl.pem": "chain", "pveproxy-ssl.key": "key"}])
+def test_proxmox_replaces_the_owners_files_only_after_saving_them(tmp_path, own):
+    live, backups = tmp_path / "live", tmp_path / "backups"
+    live.mkdir()
+    for name, text in own.items():
+        (live / name).write_text(text)
+    command = presets.load("debian")["proxmox"].command.format(directory="/tls", unit="pveproxy")
+    script = f"""
+    systemctl() {{ :; }}
+    pvenode() {{ echo new | tee {live}/pveproxy-ssl.pem {live}/pveproxy-ssl.key; }}
+    {command.replace("/var/backups", str(backups)).replace("/etc/pve/local", str(live))}
+    """
+    backups.touch()  # so nothing can be saved
+    assert not run_shell(script).stdout
+    backups.unlink()
+    for _ in range(2):
+        assert run_shell(script).stdout == "new\n"
+    (saved,) = backups.iterdir()
+    assert {file.name: file.read_text() for file in saved.iterdir()} == own
+    assert saved.stat().st_mode & 0o077 == 0

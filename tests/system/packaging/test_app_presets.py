@@ -76,7 +76,10 @@ tls:
 EOF
 systemctl start traefik
 """
-EDIT_TRAEFIK = "cp /srv/settings /etc/traefik/certmesh.yml"
+EDIT_TRAEFIK = """
+sites=$(grep -v own.crt /etc/traefik/sites.yml; sed 1,/certificates:/d /srv/settings)
+echo "$sites" >/etc/traefik/sites.yml
+"""
 DOVECOT = f"""
 case $(dovecot --version) in
 2.3.*) setting='ssl_%s = <%s\n' ;;
