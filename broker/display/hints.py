@@ -66,6 +66,8 @@ def adapt(text: str, shell: Shell) -> str:
         if not found["command"]:
             return found[0]
         is_here = found["host"] in {shell.host, *_HERE}
+        if not is_here and found.start() == 0 and re.search(_START, found.string[found.end() :]):
+            return found[0]  # a leading host would apply to the later commands too
         return found["command"] if is_here else f"on {found['host']}: {found['command']}"
 
     text = re.sub(f"{_QUOTED}|{_TRAILING_HOST}", move_host, text)

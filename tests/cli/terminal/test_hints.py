@@ -37,6 +37,10 @@ def test_every_command_is_recognized() -> None:
         ("certmesh --home /other up", "sudo certmesh --home /other up"),
         ("certmesh doctor, on atlas", "sudo certmesh --home /ca doctor"),
         ("certmesh doctor, on nas", "on nas: sudo certmesh doctor"),
+        (
+            "certmesh up, on nas; then certmesh ps",
+            "sudo certmesh up, on nas; then sudo certmesh --home /ca ps",
+        ),
         ("run certmesh leave on that host", "run sudo certmesh leave on that host"),
         ("create one on the CA: certmesh invite", "create one on the CA: sudo certmesh invite"),
         ("on nas: down; see certmesh ps", "on nas: down; see sudo certmesh ps"),
