@@ -1,25 +1,41 @@
 """Find, extend and give up the grant of a service, whose label at the CA may name its host."""
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 from urllib.parse import urlencode
 
 from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.deploy.service import ServiceCertificateConfig
-from broker.errors import ConflictError, NotFoundError, NotPrimaryError
+from broker.errors import ConflictError, MalformedMessageError, NotFoundError, NotPrimaryError
 from broker.wire import guests as wire
 from broker.wire.deployments import Deployment, DeploymentsView
+
+R = TypeVar("R")
 
 
 def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
     """On a key holder, return a host's grant for a service, with a label that finds it."""
     for label in (service, f"{service}@{host}"):
-        with suppress(NotFoundError):
+        with suppress(NotFoundError, MalformedMessageError):
             guest = api.call(wire.GetGuest(label)).guest
             if (guest.owner, guest.state) == (host, "active"):
                 return replace(guest, label=label)
     return None
+
+
+def call_with_label(api: APIClient, target: str, call: Callable[[str], R]) -> R:
+    """Send a request about `SERVICE@HOST`. An older primary knows it only as `SERVICE`."""
+    try:
+        return call(target)
+    except (NotFoundError, MalformedMessageError):
+        service, _, host = target.partition("@")
+        guest = find(api, service, host)
+        if guest is None or guest.label == target:
+            raise
+        return call(guest.label)
 
 
 def try_grant(api: APIClient, config: ServiceCertificateConfig, host: str, *, share: bool) -> bool:

@@ -2,7 +2,8 @@
 
 import pytest
 
-from broker.errors import ApprovalPendingError
+from broker.cli.api.client import APIClient
+from broker.errors import ApprovalPendingError, NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.wire.deployments import DeploymentReport
 from broker.wire.guests import IssueServiceCertificate
@@ -61,3 +62,19 @@ def test_follow_policy_fails_if_an_older_primary_ignores_it(certmesh, monkeypatc
         older.setattr("broker.guests.grants.set_service_lifetime", lambda *_: None)
         assert certmesh(*GRANT, "--follow-policy").status == Exit.CONFLICT
     assert certmesh(*GRANT, "--follow-policy").status == Exit.OK
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_older_primary_gets_the_label_without_the_host(certmesh, monkeypatch):
+    certmesh(*GRANT, "--name", OLD)
+    call = APIClient.call
+
+    def call_older(api, request):
+        if "@" in getattr(request, "label", ""):
+            raise NotFoundError("no such guest")
+        return call(api, request)
+
+    monkeypatch.setattr(APIClient, "call", call_older)
+    assert NEW in certmesh(*GRANT, "--name", NEW).out
+    assert certmesh("cert", "revoke", "db@atlas", "--yes", "--json").body["code"] == "not_found"
+    assert certmesh("cert", "revoke", "db@nas", "--yes", "--json").body["changed"]

@@ -259,6 +259,7 @@ def test_new_service_denied_later_neither_warns_nor_retries(member, certmesh, mo
     assert (member.sign_count, member.services.list_reports()) == (0, ())
     listed = certmesh("cert", "list")
     assert (listed.status, "ann said no" in listed.out + listed.err) == (Exit.OK, True)
+    assert certmesh("cert", "show", "wiki").status == Exit.ATTENTION
     assert certmesh(*ADD).status == Exit.OK
     assert member.report.state == "installed"
 

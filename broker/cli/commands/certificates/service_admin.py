@@ -119,7 +119,8 @@ def show(ctx: CLIContext, target: str) -> int:
                 *([("last request", row["refusal"])] if row.get("refusal") else ()),
             ]
         )
-    return _report_troubles(ctx, [row])
+    status = _report_troubles(ctx, [row])
+    return Exit.ATTENTION if row.get("refusal") and not row["not_after"] else status
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -165,7 +166,7 @@ def grant(  # noqa: PLR0913 (one parameter per option)
     )
     target, before = f"{label}@{host}", None
     if existing := service_grants.find(api, label, host):
-        before, request = api.call(wire.GetGuest(target)), replace(request, names=())
+        before, request = api.call(wire.GetGuest(existing.label)), replace(request, names=())
         if (names or removed) and use in {None, existing.use}:  # the CA refuses another use below
             _change_names(ctx, wire.ChangeGuestNames(target, names, removed, share=share))
     elif removed:
@@ -194,8 +195,11 @@ def _change_names(ctx: CLIContext, request: wire.ChangeGuestNames) -> None:
     if request.remove:
         names = ", ".join(request.remove)
         ctx.confirm(f"Revoke the certificates of {request.label} that have {names}?")
+    api = ctx.create_api_client()
     try:
-        ctx.create_api_client().call(request)
+        service_grants.call_with_label(
+            api, request.label, lambda label: api.call(replace(request, label=label))
+        )
     except ConflictError as error:
         if not error.already:
             raise
@@ -204,13 +208,17 @@ def _change_names(ctx: CLIContext, request: wire.ChangeGuestNames) -> None:
 def revoke(ctx: CLIContext, target: str, reason: str, *, compromised: bool, dry_run: bool) -> int:
     """End the grant of `SERVICE@HOST`, and revoke its certificates. The host may be offline."""
     api, (name, _, host) = ctx.create_api_client(), target.partition("@")
-    view = api.call(wire.GetGuest(target))
+    view = service_grants.call_with_label(api, target, lambda label: api.call(wire.GetGuest(label)))
     subject = f"the service {name} on {host} ({', '.join(view.guest.names)})"
     changed, report = False, {}
     if not dry_run:
         ctx.confirm(f"Revoke {subject} and free its names?", "nothing was revoked")
-        request = wire.RevokeGuest(target, reason, compromised=compromised)
-        changed = ctx.unless_done(lambda: api.call(request)) is not None
+
+        def send(label: str) -> object:
+            return api.call(wire.RevokeGuest(label, reason, compromised=compromised))
+
+        done = ctx.unless_done(lambda: service_grants.call_with_label(api, target, send))
+        changed = done is not None
         if changed and not ctx.json:
             ctx.screen.line(f"revoked {subject}")
             ctx.screen.print_note(f"to delete its key, on {host}: certmesh cert remove {name}")
