@@ -48,6 +48,12 @@ def load_inactive_ca(directory: Path, pin: str) -> StoredCA | None:
     return vault if vault is not None and compute_sha256_fingerprint(vault.root) == pin else None
 
 
+def replace_if_unchanged(directory: Path, before: StoredCA, after: StoredCA) -> None:
+    """Update an inactive CA, without bringing back keys that were destroyed since it was read."""
+    if load_inactive_ca(directory, compute_sha256_fingerprint(before.root)) == before:
+        store_inactive_ca(directory, after)
+
+
 def build_ca_from_legacy_rollover_row(row: RolloverRow, active: SealedKeys) -> StoredCA:
     """Build the next CA's key directory content from an old-format CA rollover record.
 

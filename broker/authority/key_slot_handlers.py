@@ -20,6 +20,8 @@ stored, so that a retry after a crash does not add a second one.
 from collections.abc import Callable
 from functools import partial
 
+from msgspec.structs import replace
+
 from broker import errors
 from broker.authority import inactive_ca_keys, root_key, unlock
 from broker.authority.key_slot_secret_files import delete_slot_secret_file, write_slot_secret
@@ -29,7 +31,7 @@ from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.formatting import format_datetime
-from broker.pki import shared_root_key, slots
+from broker.pki import shared_root_key, slots, wrapping_keys
 from broker.pki.recovery_kit import parse_recovery_secret
 from broker.pki.seal import unlock_ca_keys_with_passphrase
 from broker.pki.seal_format import KDF_LANES, CASecretEncryptor, KDFCost, KeySlot, SealedKeys
@@ -78,7 +80,8 @@ def add_key_slot(
     sealer = CASecretEncryptor(vault.sealed.mesh_id, authority.core.random_bytes, caller.now)
     if request.kit:
         copies = root_key.find_copies_for_new_passphrase(authority, vault)
-        job = partial(_generate_with_kit, vault.sealed, request, copies, sealer, cost)
+        next_copies = _find_next_root_key(authority)
+        job = partial(_generate_with_kit, vault.sealed, request, copies, next_copies, sealer, cost)
     else:
         job = partial(_generate_key_slot, vault.sealed, request, peer, sealer, cost)
     return _start_in_background(
@@ -336,10 +339,20 @@ def _generate_key_slot(
     return NewKeySlot(updated, slot, secret, peer_share, totp_secret)
 
 
+def _find_next_root_key(authority: AuthorityState) -> root_key.Copies | None:
+    """Return the root key of a pending rollover, if a passphrase set by the kit should open it."""
+    row = authority.node.rollover()
+    if row is None or row.phase != "trusting":
+        return None
+    stored = inactive_ca_keys.load_inactive_ca(authority.paths.authority, row.pin)
+    return None if stored is None else root_key.find_copies_for_new_passphrase(authority, stored)
+
+
 def _generate_with_kit(
     sealed: SealedKeys,
     request: key_slots.AddKeySlot,
     copies: root_key.Copies | None,
+    next_copies: root_key.Copies | None,
     sealer: CASecretEncryptor,
     cost: KDFCost,
 ) -> NewKeySlot:
@@ -349,7 +362,13 @@ def _generate_with_kit(
     updated, slot = slots.add_passphrase_to_unlocked(
         sealed, opened, request.new, cost, sealer, root_key=key
     )
-    return NewKeySlot(updated, slot)
+    if next_copies is None:
+        return NewKeySlot(updated, slot)
+    before, key = next_copies.vault, next_copies.decrypt(b"", request.kit)
+    copy = sealer.encrypt_root_key_with_passphrase(key, request.new, cost, slot.slot_id)
+    keys = wrapping_keys.sync_key_slots_from_active_ca(before.sealed, updated)
+    keys = replace(keys, more_roots=(*keys.more_roots, copy))
+    return NewKeySlot(updated, slot, next_ca=(before, StoredCA(before.root, before.issuing, keys)))
 
 
 def _commit_or_wait_for_peer(
@@ -373,6 +392,8 @@ def _install_key_slot(
             raise _build_ca_files_changed_error()
         path = write_slot_secret(authority.paths, slot, new_slot.secret)
         _replace_sealed_keys(authority, vault, new_slot.sealed)
+        if new_slot.next_ca is not None:
+            inactive_ca_keys.replace_if_unchanged(authority.paths.authority, *new_slot.next_ca)
     except errors.MeshError as failure:
         log(EventName.STORAGE_FAILED, detail=f"cannot store slot {slot.slot_id}: {failure.detail}")
         return convert_error_to_reply(failure)

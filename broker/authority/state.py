@@ -52,6 +52,7 @@ class NewKeySlot(RedactedRepr, msgspec.Struct, frozen=True):
         secret: The content of the slot's local file; empty if it has none.
         peer_share: The key share that the peer stores; empty unless this is a peer slot.
         totp_secret: The secret of a TOTP slot, which is shown once.
+        next_ca: The next CA of a rollover before and after it got the slot, if it needs it now.
     """
 
     sealed: SealedKeys
@@ -59,6 +60,7 @@ class NewKeySlot(RedactedRepr, msgspec.Struct, frozen=True):
     secret: bytes = b""
     peer_share: bytes = b""
     totp_secret: bytes = b""
+    next_ca: tuple[StoredCA, StoredCA] | None = None
 
 
 class KeySlotChange(msgspec.Struct):

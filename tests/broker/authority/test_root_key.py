@@ -28,6 +28,7 @@ from broker.wire.failover import (
     StandbyListView,
 )
 from broker.wire.ids import Service
+from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
 from tests.support.mesh import key_slot_helpers
@@ -295,3 +296,27 @@ def test_unshared_mesh_imports_only_the_active_root_key_after_a_rollover(home: P
         share(atlas, during)
         mesh.run(5_000)
         assert find_copies(mesh["borea"]).decrypt(b"", atlas.broker.creation.recovery)
+
+
+@pytest.mark.parametrize("removes_first", [True, False])
+def test_passphrase_reset_covers_the_next_root(home: Path, *, removes_first: bool) -> None:
+    with install_fake_clock() as clock:
+        mesh = create_default_mesh(home, clock)
+        atlas, new = mesh["atlas"].broker, b"six entirely new words"
+        old = key_slot_helpers.get_newest_key_slot_id(atlas, "passphrase")
+        old_key = find_copies(mesh["atlas"]).decrypt(PASSPHRASE.encode(), "")
+        start_rollover(mesh)
+        add = AddKeySlot(
+            slot_kind="passphrase", passphrase=b"", new=new, kit=atlas.creation.recovery
+        )
+        key_slot_helpers.send_key_slot_request(atlas, add)
+        if not removes_first:
+            mesh.finish()
+        key_slot_helpers.send_key_slot_request(atlas, RemoveKeySlot(slot_id=old, passphrase=new))
+        if removes_first:
+            mesh.finish()
+        mesh.run(5_000)
+        copies = find_copies(mesh["atlas"])
+        assert copies.decrypt(new, "") == copies.decrypt(b"", add.kit) != old_key
+        with pytest.raises(errors.BadPassphraseError):
+            find_copies(mesh["atlas"]).decrypt(PASSPHRASE.encode(), "")
