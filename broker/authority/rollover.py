@@ -103,6 +103,7 @@ def start_rollover(
         root_key.find_copies(authority, vault),
         request.kit,
         has_path_limit,
+        request.without_kit,
     )
 
     def create_ca() -> NextCAResult:

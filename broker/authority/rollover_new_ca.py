@@ -38,6 +38,7 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
         kit_text: The recovery kit, if the operator gave it to open `old_root_key`.
         keeps_name: Whether the new root must reuse the current root's subject; see
             `broker.pki.external_root`.
+        without_kit: Whether to proceed if the passphrase does not open this node's own root key.
     """
 
     vault: StoredCA
@@ -49,6 +50,7 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
     old_root_key: root_key.Copies
     kit_text: str = ""
     keeps_name: bool = False
+    without_kit: bool = False
 
 
 class NextCAResult(msgspec.Struct, frozen=True):
@@ -152,13 +154,19 @@ def _unlock_current_root_key(params: NextCAParams) -> bytes:
     """Return the current root key, or b"" if no kit was given and the passphrase does not open it.
 
     The rollover proceeds without it, because it is needed only to cross-sign for clients outside
-    the mesh.
+    the mesh. On a node with its own copy the operator expects that signature, and must waive it.
     """
     try:
         return params.old_root_key.decrypt(params.passphrase, params.kit_text)
     except (NotFoundError, BadPassphraseError):
         if params.kit_text:
             raise
+        if params.old_root_key.local is not None and not params.without_kit:
+            raise ConflictError(
+                "this passphrase does not open the root key, which must cross-sign the new root",
+                hint="repeat the command with --kit-file PATH; if the recovery kit is lost, use "
+                "--without-kit and install the new root on every client",
+            ) from None
         return b""
 
 

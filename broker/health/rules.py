@@ -256,6 +256,7 @@ RULES: Mapping[str, Rule] = {
 
 COMMAND_WARNINGS = frozenset(
     {
+        Code.ACCESS_NOT_FOUND,
         Code.ACCESS_REMAINS,
         Code.ACME_DISABLED,
         Code.ACME_DNS,
@@ -263,6 +264,7 @@ COMMAND_WARNINGS = frozenset(
         Code.BACKUP_FOREIGN_ADDRESS,
         Code.CA_CONSTRAINTS_CRITICAL,
         Code.CA_KEY_EXPOSED,
+        Code.CA_NOT_CROSS_SIGNED,
         Code.CHECK_DISABLED,
         Code.CHECK_EXPOSED,
         Code.COMMAND_UNDO_FAILED,

@@ -15,6 +15,7 @@ from broker.ledger.sql_common import JournalRowContext
 from broker.ledger.transactions import Store
 from broker.units import UnixSeconds
 from broker.wire import facts_login
+from broker.wire.enforcement import has_word
 from broker.wire.login import CertificateKind, LoginConfig
 
 CERTIFICATES_WITH_REVOCATIONS = """login_certificates c
@@ -152,7 +153,7 @@ class LoginQueries(Store):
         row = self._fetch_one(statement, (email,)) if email else None
         return "" if row is None else str(row[0])
 
-    def list_labels_that_used_name(self, name: str, *, or_local_part: bool = False) -> list[str]:
+    def list_labels_that_used_name(self, name: str, *, or_word: bool = False) -> list[str]:
         """Return the people who recently signed in with this address or user name."""
         rows = self._list_login_certificates("instr(j.payload, ?) > 0", name.encode())
         return sorted(
@@ -160,7 +161,7 @@ class LoginQueries(Store):
                 row.label
                 for row in rows
                 for used in row.names
-                if used == name or (or_local_part and used.startswith(f"{name}@"))
+                if used == name or (or_word and has_word(used.partition("@")[0], name))
             }
         )
 

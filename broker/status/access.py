@@ -106,7 +106,7 @@ def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wir
     for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
         if wire.has_word(person, name):
             yield wire.Access("dashboard session", person, "restart console", host)
-    for label in ledger.list_labels_that_used_name(name, or_local_part=True):
+    for label in ledger.list_labels_that_used_name(name, or_word=True):
         has_valid = any(row.is_valid(now) for row in ledger.list_login_certificates(label))
         if has_valid or (ledger.get_login_config() and not blocks.list_open_blocks(ledger, label)):
             yield _describe("person", label, "login block")

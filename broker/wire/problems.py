@@ -51,6 +51,8 @@ HealthProblems = Annotated[tuple[HealthProblem, ...], Meta(max_length=PROBLEMS_M
 class ProblemCode(StrEnum):
     """The conditions that `certmesh status` or another command warns of, in alphabetical order."""
 
+    ACCESS_NOT_FOUND = "access.not_found"
+    """A name matches no access that could be revoked."""
     ACCESS_REMAINS = "access.remains"
     """Other access under the name or address that was revoked still works."""
 
@@ -96,6 +98,8 @@ class ProblemCode(StrEnum):
     """A revoked host may have a copy of the CA key."""
     CA_LOCKED = "ca.locked"
     """The CA key is locked."""
+    CA_NOT_CROSS_SIGNED = "ca.not_cross_signed"
+    """The old root did not cross-sign the new one, so every client needs the new root."""
     CA_ROLLOVER_UNFINISHED = "ca.rollover_unfinished"
     """A CA rollover was started but not finished."""
 

@@ -33,7 +33,8 @@ class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="
 
     Its name constraints cover the current policy plus `names` and `networks`. `constrain_root` puts
     them into the new root too; null follows the current root. The passphrase encrypts the new root
-    key. The recovery kit `kit` opens the current root key, which cross-signs the new root.
+    key. The recovery kit `kit` opens the current root key, which cross-signs the new root. If
+    this node has its own copy of that key and cannot open it, the request needs `without_kit`.
     """
 
     passphrase: Passphrase
@@ -42,6 +43,7 @@ class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="
     networks: Patterns = ()
     constrain_root: bool | None = None
     kit: KitText = ""
+    without_kit: bool = False
 
 
 @endpoint(

@@ -57,6 +57,19 @@ def note_lost_certificates(ctx: CLIContext, restored_at: int | None) -> None:
         )
 
 
+def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
+    command = (
+        f", run on {access.host}: certmesh {access.command}"
+        if access.host
+        else f": {ctx.format_command(access.command)}"
+    )
+    ctx.screen.report(
+        ProblemCode.ACCESS_REMAINS,
+        f"the {access.what} {access.name} still has access; if that should end too{command}",
+        access.name,
+    )
+
+
 class Report:
     """Collects the parts of the report, and prints each one unless the output is JSON.
 
@@ -179,14 +192,4 @@ class Report:
                 access.what != "SSH user"
                 or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned
             ):
-                command = (
-                    f", run on {access.host}: certmesh {access.command}"
-                    if access.host
-                    else f": {self._ctx.format_command(access.command)}"
-                )
-                self._ctx.screen.report(
-                    ProblemCode.ACCESS_REMAINS,
-                    f"the {access.what} {access.name} still has access; if that should end too"
-                    f"{command}",
-                    access.name,
-                )
+                report_remaining(self._ctx, access)

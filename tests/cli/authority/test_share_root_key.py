@@ -8,6 +8,8 @@ import pytest
 from broker.cli.context import CLIContext
 from broker.pki.recovery_kit import format_recovery_secret
 from broker.runtime.exit_codes import Exit
+from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.ids import Service
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.failover_helpers import MakeMesh, stop_primary_and_await_failover
@@ -96,3 +98,19 @@ def test_kit_replaces_the_passphrase_of_a_locked_key_holder(certmesh, kit, home,
     assert ca("unlock", *new).status == Exit.OK
     assert ca("slot", "remove", old, *new).status == Exit.OK
     assert (ca("request", str(home / "ca.csr"), *new).status == Exit.OK) == (host == "atlas")
+
+
+@pytest.mark.parametrize("primaries", [("birch",), ("birch", "atlas")])
+def test_rollover_never_skips_cross_signing_silently(real_mesh, certmesh, kit, home, primaries):
+    certmesh(*SHARE, *kit)
+    real_mesh.run(2_000)
+    for host in primaries:
+        request = PromoteNode(operator="ann", force=False, dry_run=False)
+        real_mesh[host].ask(Service.CONSOLE, request, PromotionAnswer)
+        real_mesh.run(8_000)
+    start = ("--home", str(home / host), "ca", "rollover", "start", "--passphrase-file", "-")
+    done = certmesh(*start, "--json", typed=PASSPHRASE)
+    if host == "atlas":
+        assert (done.status, "--kit-file" in done.out) == (Exit.CONFLICT, True)
+        done = certmesh(*start, "--json", "--without-kit", typed=PASSPHRASE)
+    assert (done.status, "ca.not_cross_signed" in done.out) == (Exit.OK, True)

@@ -1,8 +1,12 @@
 """One command ends all of a person's access, and nobody else's."""
 
 import pytest
+from msgspec.structs import replace
 
+from broker.cli.context import CLIContext
+from broker.errors import MalformedMessageError
 from broker.runtime.exit_codes import Exit
+from broker.ssh import revocation
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue
@@ -20,6 +24,7 @@ def test_every_kind_of_access_ends(real_broker, certmesh, home, person):
     certmesh("token", "create", "alice")
     certmesh("dashboard", "grant", "alice", "-o", str(home / "alice.p12"))
     revoke = ("login", "revoke", person, "--keep", "alice-smith", "--yes", "--json")
+    revoke += tuple(f"--also={n}" for n in ("alice", login.ALICE, "alice-laptop", "phone-alice"))
     planned = certmesh(*revoke, "--dry-run").body["access"]
     done = certmesh(*revoke).body
     assert (done["access"], len(planned)) == (planned, 5)
@@ -34,6 +39,56 @@ def test_every_kind_of_access_ends(real_broker, certmesh, home, person):
 
 def test_host_is_only_named_and_sign_in_is_not_needed(real_mesh, certmesh):
     issue(real_mesh["atlas"].broker, "nas-phone")
-    done = certmesh("login", "revoke", "nas", "--yes")
+    done = certmesh("login", "revoke", "nas", "--also=nas-phone", "--also=nas", "--yes")
     assert (done.status, "member revoke nas" in done.err) == (Exit.ATTENTION, True)
     assert certmesh("guest", "list", "--json").body["guests"] == []
+
+
+@pytest.mark.parametrize("words", ["dana", "dana@example.org", "dana --keep dana-marie"])
+def test_yes_confirms_no_guess(real_broker, certmesh, words):
+    sign_user(real_broker, "dana-marie", make_ssh_public_key())
+    issue(real_broker, "phone-dana-marie")
+    done = certmesh("login", "revoke", *words.split(), "--yes")
+    assert done.status == Exit.ATTENTION
+    assert "ssh revoke dana-marie" in done.err
+    assert "guest revoke phone-dana-marie" in done.err
+
+
+def test_each_guess_is_confirmed_by_itself(real_broker, certmesh, monkeypatch):
+    for label in ("phone-dana", "phone-dana-marie"):
+        issue(real_broker, label)
+    monkeypatch.setattr(CLIContext, "is_interactive", True)
+    monkeypatch.setattr("click.confirm", lambda question, **_: "marie" not in question)
+    assert certmesh("login", "revoke", "dana").status == Exit.ATTENTION
+    (left,) = certmesh("guest", "list", "--json").body["guests"]
+    assert left["label"] == "phone-dana-marie"
+
+
+def test_account_with_a_longer_address_is_listed(real_broker, certmesh):
+    address = login.ALICE.replace("alice", "dana.smith")
+    login.enable(real_broker)
+    login.sign_in(real_broker, email=address)
+    done = certmesh("login", "revoke", "dana", "--yes")
+    assert (done.status, f"login block {address}" in done.err) == (Exit.ATTENTION, True)
+
+
+def test_only_a_match_is_a_success(real_broker, certmesh):
+    issue(real_broker, "dana")
+    done = certmesh("login", "revoke", "dnaa@example.org", "--yes")
+    assert (done.status, "block dnaa@example.org --force" in done.err) == (Exit.ATTENTION, True)
+    assert certmesh("login", "revoke", "dana", "--yes").status == Exit.OK
+
+
+def test_key_missing_from_the_revocation_list_needs_attention(real_broker, certmesh, monkeypatch):
+    sign_user(real_broker, "dana", make_ssh_public_key())
+    revoke = revocation.revoke_ssh_user
+    monkeypatch.setattr(
+        revocation, "revoke_ssh_user", lambda *args: replace(revoke(*args), covers_keys=False)
+    )
+    assert certmesh("login", "revoke", "dana", "--yes").status == Exit.ATTENTION
+
+
+def test_older_primary_is_explained(console, certmesh):
+    console.set_error_reply("GET", "/v1/access/dana", MalformedMessageError("unknown request"))
+    done = certmesh("login", "revoke", "dana", "--yes")
+    assert (done.status, "ssh revoke" in done.err) == (Exit.CONFLICT, True)

@@ -182,12 +182,14 @@ class SimulatedYearsMesh:
 
     def roll_over_ca(self) -> None:
         """Run a CA rollover, as `certmesh status` advises before the root expires."""
-        # Only the founder has the root key, which cross-signs the new root for existing clients.
+        # After a takeover, only the kit opens the root key, which cross-signs the new root.
         # Which key holder is the primary after an outage depends on timing.
         atlas = self.nodes[0]
         if self.primary() is not atlas:
             atlas.certmesh("standby", "promote")
-        arguments = ("ca", "rollover", "start", "--passphrase-file", "-")
+        kit = self._browser.with_name("kit.txt")
+        kit.write_text(atlas.kit)
+        arguments = ("ca", "rollover", "start", "--passphrase-file", "-", "--kit-file", str(kit))
         done = atlas.run(*arguments, text=self.nodes[0].passphrase)
         assert done.returncode == Exit.OK, (done.stdout, done.stderr)
         self._wait_until(lambda: self._get_rollover_status(atlas)["trusting"] == len(self.nodes))

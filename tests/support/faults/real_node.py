@@ -45,6 +45,7 @@ class RealNode:
     port: int = 0
     environment: Mapping[str, str] = field(default_factory=dict)
     """Extra environment variables for the node's processes, used to load fault injectors."""
+    kit: str = ""
 
     def __post_init__(self) -> None:
         node_logs.watch(self.home)
@@ -69,7 +70,8 @@ class RealNode:
             *node._build_address_cli_options(),
             *_build_setting_cli_options(more),
         ]
-        return replace(node, passphrase=node.certmesh(*args)["passphrase"])
+        created = node.certmesh(*args)
+        return replace(node, passphrase=created["passphrase"], kit=created["recovery"])
 
     def enroll_new_node(
         self,

@@ -220,7 +220,7 @@ class RolloverMesh(InProcessMesh):
         """Start a rollover at the primary and wait for the answer."""
         node = self.primary()
         identity = node.broker.register_worker(Service.CONSOLE)
-        request = StartRollover(passphrase.encode(), "ann", names, networks)
+        request = StartRollover(passphrase.encode(), "ann", names, networks, without_kit=True)
         self.request_id = secrets.token_bytes(16)
         entries = node.broker.dispatch_request_batch([(identity, request, self.request_id)])
         answers: list[AnyReply] = [entry.reply for entry in entries]

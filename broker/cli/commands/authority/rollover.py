@@ -4,6 +4,8 @@ Exit statuses: 3 if a node blocks the next step, 7 for a wrong passphrase, 8 if 
 and 9 if the step is not possible in the current phase.
 """
 
+from contextlib import suppress
+
 import click
 
 from broker.cli.commands.authority import root_key
@@ -14,8 +16,10 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.display.duration import Duration
 from broker.display.formatting import format_date, group_digits
+from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
+from broker.wire.problems import ProblemCode
 from broker.wire.rollover import (
     AbortRollover,
     FinishRollover,
@@ -67,12 +71,14 @@ def rollover() -> None:
     help="Whether the new root has name constraints (default: as the current root).",
 )
 @root_key.kit_option
+@click.option("--without-kit", is_flag=True, help="Proceed even if the old root cannot cross-sign.")
 @pass_session
 def start(
     ctx: CLIContext,
     *,
     passphrase_file: str | None,
     kit_file: str | None,
+    without_kit: bool,
     names: tuple[str, ...],
     networks: tuple[str, ...],
     constrain_root: bool | None,
@@ -86,38 +92,43 @@ def start(
     The old root cross-signs the new one. Where the passphrase does not open the root key (see
     `ca show`), that also needs the recovery kit.
     """
+    if kit_file and without_kit:
+        raise click.UsageError("--kit-file and --without-kit cannot be used together")
     secret = (
         read_secret_from_file_or_stdin(passphrase_file)
         if passphrase_file
         else ask_secret(ctx, "CA passphrase", "--passphrase-file")
     )
     kit = root_key.read_kit(ctx, kit_file) if kit_file else ""
-    if not kit_file and root_key.needs_kit(ctx):
-        kit = _ask_for_kit(ctx, may_prompt=not passphrase_file)
     api = ctx.create_api_client(START_TIMEOUT_MS)
-    request = StartRollover(
-        secret.encode(), names=names, networks=networks, constrain_root=constrain_root, kit=kit
-    )
-    # A pending CA may lack what the options ask for, so "already started" is an error.
-    if names or networks or kit or constrain_root is not None:
-        return _print_rollover_status(ctx, api.call(request), changed=True)
-    started = ctx.unless_done(lambda: api.call(request))
-    return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
-
-
-def _ask_for_kit(ctx: CLIContext, *, may_prompt: bool) -> str:
-    """The kit is optional, because a rollover is also the way out for an owner who has lost it."""
-    if ctx.create_api_client().call(GetRollover()).phase != "none":
-        return ""
-    if may_prompt:
+    may_prompt = not (kit_file or without_kit or passphrase_file)
+    if may_prompt and root_key.needs_kit(ctx) and api.call(GetRollover()).phase == "none":
+        # The kit is optional, because a rollover is also the way out for an owner who has lost it.
         question = "Recovery kit (its secret; leave empty to skip cross-signing)"
-        if kit := click.prompt(question, "", hide_input=True, show_default=False, err=True):
-            return str(kit)
-    ctx.screen.print_note(
-        "without --kit-file, this host cannot cross-sign the new root, so every client will "
-        "need that root; to start over: certmesh ca rollover abort"
+        kit = click.prompt(question, "", hide_input=True, show_default=False, err=True)
+        without_kit = not kit
+    request = StartRollover(
+        secret.encode(),
+        names=names,
+        networks=networks,
+        constrain_root=constrain_root,
+        kit=kit,
+        without_kit=without_kit,
     )
-    return ""
+    can_cross_sign = True
+    with suppress(MeshError):  # the request reports a node that does not answer
+        can_cross_sign = bool(kit) or root_key.opens_with_passphrase(ctx)
+    # A pending CA may lack what the options ask for, so "already started" is an error.
+    has_options = names or networks or kit or constrain_root is not None
+    started = api.call(request) if has_options else ctx.unless_done(lambda: api.call(request))
+    if started and not can_cross_sign:
+        ctx.screen.warn(
+            ProblemCode.CA_NOT_CROSS_SIGNED,
+            "the new root is not cross-signed, so clients that trust only the old root will reject "
+            "services after `finish`; to start over with --kit-file, or where the root key is: "
+            "certmesh ca rollover abort",
+        )
+    return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
 
 
 @rollover.command()

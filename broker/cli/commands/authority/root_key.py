@@ -48,11 +48,15 @@ def read_secrets(
 def needs_kit(ctx: CLIContext) -> bool:
     """Return whether only the kit opens the root key here. A stopped node cannot tell."""
     try:
-        api = ctx.create_api_client()
-        view = api.call(GetCAInfo())
-        return view.root_key_sharing == "shared" and view.root_key != api.call(GetNode()).host
+        view = ctx.create_api_client().call(GetCAInfo())
+        return view.root_key_sharing == "shared" and not opens_with_passphrase(ctx)
     except MeshError:
         return False
+
+
+def opens_with_passphrase(ctx: CLIContext) -> bool:
+    api = ctx.create_api_client()
+    return api.call(GetCAInfo()).root_key == api.call(GetNode()).host
 
 
 @click.command("share-root-key", cls=CommandWithGlobalOptions)

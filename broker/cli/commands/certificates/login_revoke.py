@@ -1,6 +1,12 @@
-"""`certmesh login revoke`: end every kind of access that one person has."""
+"""`certmesh login revoke`: end every kind of access that one person has.
 
+A similar name may be somebody else's, and most revocations are permanent. Access therefore ends
+only if the operator typed its exact name, or answered a question about that one item.
+"""
+
+import shlex
 from functools import partial
+from typing import Any
 
 import click
 
@@ -10,10 +16,11 @@ from broker.cli.commands.certificates import ssh_revoke
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.duration import Duration
-from broker.errors import MeshError, NotFoundError
+from broker.errors import ConflictError, MalformedMessageError, MeshError, NotFoundError
 from broker.runtime.exit_codes import Exit
-from broker.wire.enforcement import Access, ListAccess, has_word
+from broker.wire.enforcement import Access, ListAccess
 from broker.wire.guests import GetGuest, RevokeGuest
 from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
@@ -31,6 +38,7 @@ _VERIFIERS: dict[str, tuple[enforcement.Verifier, ...]] = {
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.argument("person")
+@click.option("--also", multiple=True, metavar="NAME", help="End this match too. Repeatable.")
 @click.option("--keep", multiple=True, metavar="NAME", help="Spare this match. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Show what would end.")
 @ssh_revoke.REASON_OPTION
@@ -40,6 +48,7 @@ def revoke(
     ctx: CLIContext,
     *,
     person: str,
+    also: tuple[str, ...],
     keep: tuple[str, ...],
     dry_run: bool,
     reason: str,
@@ -48,23 +57,28 @@ def revoke(
     """End all of a person's access.
 
     This blocks their sign-in, and revokes their SSH keys, devices, dashboard access and API tokens.
-    It finds those that have PERSON as a word in their name, such as phone-alice, and asks first.
-    Hosts, services and uncertain matches are only listed. Sign-in need not be enabled.
+    It ends what is named exactly PERSON or an --also NAME. It asks about each similar name, such as
+    phone-alice, but with --yes only lists it. Hosts and services are always only listed.
 
-    Exits with status 3 if such access remains, or 8 if an online host does not enforce this yet.
+    Exits with status 3 if access remains or nothing matches, or 8 if an online host does not
+    enforce this yet.
     """
     api = ctx.create_api_client()
-    found = api.call(ListAccess(person)).access
+    found = _list_access(api, person)
     if unknown := set(keep) - {one.name for one in found}:
         raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
-    chosen = [one for one in found if one.name not in keep and _is_theirs(api, person, one)]
-    if not ctx.json:
-        for one in found:
-            ctx.screen.line(f"{'to end' if one in chosen else 'to keep'}: {one.what} {one.name}")
-    if not found:
-        ctx.screen.print_note(f"found no access under the name {person}; nothing was changed")
+    found = [one for one in found if one.name not in keep]
+    names = {person, person.lower() if "@" in person else person, *also}
+    chosen = _choose(ctx, found, names, dry_run=dry_run)
+    unmatched = sorted(set(also) - {one.name for one in chosen})
+    for name in unmatched if found else [person]:
+        ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
+    if not any(_get_group(one) == "login" for one in found):
+        address = shlex.quote(person) if "@" in person else "ADDRESS"
+        block = ctx.format_command(f"login block {address} --force")
+        ctx.screen.print_note(f"to refuse a person who has never signed in: {block}")
     payload = {"person": person, "access": list(map(to_json_value, chosen)), "changed": False}
-    status: int = Exit.OK
+    status: int = Exit.OK if found and not unmatched else Exit.ATTENTION
     if not dry_run:
         if chosen:
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
@@ -72,54 +86,93 @@ def revoke(
         groups = map(_get_group, chosen) if chosen else _VERIFIERS
         verifiers = dict.fromkeys(one for group in groups for one in _VERIFIERS[group])
         report = enforcement.Report(ctx, wait.ms, has_match=bool(chosen)).finish(verifiers, person)
+        parts = report["enforcement"]
+        remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
         ctx.screen.print_note("open SSH sessions and connections are not ended")
         payload |= report | {"changed": any(results)}
-        parts = report["enforcement"]
-        rest = parts["other_access"]
-        if any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
-            status = Exit.WAITING
-        elif not all(results) or rest is None or any(one["name"] not in keep for one in rest):
+        if remains or not all(results):
             status = Exit.ATTENTION
+        elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
+            status = Exit.WAITING
     if ctx.json:
         ctx.screen.print_json("login-revoke", payload)
     return status
+
+
+def _list_access(api: APIClient, person: str) -> list[Access]:
+    try:
+        return list(api.call(ListAccess(person)).access)
+    except (MalformedMessageError, NotFoundError) as error:
+        raise ConflictError(
+            f"the primary cannot search for the access of {person[:80]!r}: {error.detail}",
+            hint="upgrade the primary if it runs an older release, or use `login block`, "
+            "`ssh revoke`, `guest revoke` and `token revoke`",
+        ) from None
 
 
 def _get_group(access: Access) -> str:
     return access.command.partition(" ")[0]
 
 
-def _is_theirs(api: APIClient, person: str, access: Access) -> bool:
-    """Trust only the name that the operator gave. The CA also lists names that people claim."""
-    group = _get_group(access)
-    if group not in _VERIFIERS or (
-        group == "guest" and api.call(GetGuest(access.name)).guest.owner
-    ):
-        return False
-    if has_word(access.name, person):
+def _can_end(access: Access) -> bool:
+    return _get_group(access) in _VERIFIERS and access.what != "service"
+
+
+def _choose(
+    ctx: CLIContext, found: list[Access], names: set[str], *, dry_run: bool
+) -> list[Access]:
+    """Return the access that the operator has named or now confirms, and print the plan."""
+    if any(_get_group(one) == "ssh" for one in found):
+        ctx.screen.print_note("a revoked SSH key is refused for good, even in authorized_keys")
+    may_ask = ctx.is_interactive and not (ctx.yes or dry_run)
+    chosen = [
+        one
+        for one in filter(_can_end, found)
+        if one.name in names or (may_ask and ask_yes_no(ctx, f"Include the {one.what} {one.name}?"))
+    ]
+    for one in () if ctx.json else found:
+        if one in chosen:
+            ctx.screen.line(f"to end: {one.what} {one.name}")
+        elif _can_end(one):
+            option = f"--also {shlex.quote(one.name)}"
+            ctx.screen.line(f"uncertain: {one.what} {one.name} (include it with {option})")
+        else:
+            ctx.screen.line(f"to keep: {one.what} {one.name}")
+    return chosen
+
+
+def _report_rest(
+    ctx: CLIContext, spared: list[Access], parts: dict[str, Any], keep: tuple[str, ...]
+) -> bool:
+    """Add matches that only the ended access led to. Return whether unwanted access may remain."""
+    rest = list(parts["other_access"] or ())
+    for one in filter(_can_end, spared):
+        if to_json_value(one) not in rest:
+            enforcement.report_remaining(ctx, one)
+            rest.append(to_json_value(one))
+    if parts["other_access"] is None:
         return True
-    if group != "login":
-        return "@" not in access.name and has_word(access.name, person.partition("@")[0])
-    try:
-        return access.name in (api.call(BlockPerson(person, dry_run=True)).accounts or ())
-    except NotFoundError:
-        return False
+    parts["other_access"] = rest
+    return any(one["name"] not in keep for one in rest) or any(
+        one["code"] == ProblemCode.SSH_KEYS_NOT_REVOKED for one in ctx.screen.problems
+    )
 
 
 def _try_end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
     """End one kind of access. A failure is reported, and does not spare the others."""
     try:
-        ctx.unless_done(partial(_end, ctx, api, access, reason))
+        is_complete = ctx.unless_done(partial(_end, ctx, api, access, reason)) is not False
     except MeshError as error:
         text = f"cannot revoke the {access.what} {access.name}: {error.detail}"
         ctx.screen.report(ProblemCode.ACCESS_REMAINS, text, access.name)
         return False
-    if not ctx.json:
+    if is_complete and not ctx.json:
         ctx.screen.line(f"ended the access of the {access.what} {access.name}")
     return True
 
 
-def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> None:
+def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
+    """Return whether the revocation covers all of this access."""
     match _get_group(access):
         case "login":
             hosts = api.call(BlockPerson(access.name, reason)).hosts
@@ -127,9 +180,11 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> None:
         case "ssh":
             answer = api.call(RevokeSSHUser(access.name, reason=reason))
             ssh_revoke.report_omissions(ctx, answer, access.name)
+            return answer.covers_keys
         case "guest":
             restored_at = api.call(GetGuest(access.name)).restored_at
             api.call(RevokeGuest(access.name, reason))
             enforcement.note_lost_certificates(ctx, restored_at)
         case _:
             api.call(RevokeToken(access.name))
+    return True
