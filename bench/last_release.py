@@ -1,5 +1,6 @@
 """Compare idle cost and renewal rate with those of the last release, in one run."""
 
+import contextlib
 import platform
 import statistics
 import threading
@@ -12,9 +13,11 @@ from bench.loopback_nodes import PORTS, BenchNode, running_primary_and_member
 from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
 from bench.resource_usage import SAMPLE_S, WARM_UP_S
-from bench.step_ca_renewal import RENEWALS, make_renewal_body
+from bench.step_ca_renewal import make_renewal_body
 
-ROUNDS = 21
+BATCHES, RENEWALS, MESH_PORT = 24, 3, int(PORTS[1])
+TURNS = ((0, 1) * 4, (1, 0) * 4)
+"""Each member renews in four turns only, because it is throttled beyond 16 certificates."""
 MEMORY_RATIO_MAX, RATE_RATIO_MIN = 1.05, 0.9
 UNTHROTTLED = 'renewal.attempt_every="0s"'
 
@@ -48,19 +51,25 @@ def _compare_idle_cost(new: Sequence[BenchNode], old: Sequence[BenchNode]) -> li
 
 def _compare_renewals(*primaries: BenchNode) -> list[BenchmarkResult]:
     """Renew in short alternating rounds, so that other load slows both releases alike."""
-    members = [node.enroll_stand_in_members(CONNECTIONS * ROUNDS) for node in primaries]
+    members = [node.enroll_stand_in_members(CONNECTIONS * BATCHES) for node in primaries]
     rates: tuple[list[float], list[float]] = [], []
     cpu_ms: tuple[list[float], list[float]] = [], []
-    for number in range(ROUNDS):
-        for side in (0, 1) if number % 2 else (1, 0):
-            node, batch = primaries[side], members[side][number::ROUNDS]
-            pid, gateway = node.read_supervisord_pid(), (node.address, int(PORTS[1]))
-            bodies = [[make_renewal_body(one.host) for _ in range(RENEWALS)] for one in batch]
-            with open_member_connections(node.paths, batch, number, gateway) as callers:
+    for number in range(BATCHES):
+        batches = [enrolled[number::BATCHES] for enrolled in members]
+        with contextlib.ExitStack() as stack:
+            callers = [
+                stack.enter_context(
+                    open_member_connections(node.paths, batch, number, (node.address, MESH_PORT))
+                )
+                for node, batch in zip(primaries, batches, strict=True)
+            ]
+            for side in TURNS[number % 2]:
+                pid, batch = primaries[side].read_supervisord_pid(), batches[side]
+                bodies = [[make_renewal_body(one.host) for _ in range(RENEWALS)] for one in batch]
                 before_s = live_processes_cpu_time_s(pid)
-                rates[side].append(measure_requests_per_s(callers, "/v1/renew", bodies))
+                rates[side].append(measure_requests_per_s(callers[side], "/v1/renew", bodies))
                 used_s = live_processes_cpu_time_s(pid) - before_s
-            cpu_ms[side].append(used_s * 1000 / (CONNECTIONS * RENEWALS))
+                cpu_ms[side].append(used_s * 1000 / (CONNECTIONS * RENEWALS))
     return [
         _divide("renewals", *rates, "per second", target=RATE_RATIO_MIN, better="higher"),
         _divide("renewal_cpu", *cpu_ms, "ms"),
