@@ -184,6 +184,16 @@ def _erase_from(authority: AuthorityState, directory: Path, stored: StoredCA) ->
     return StoredCA(stored.root, stored.issuing, sealed)
 
 
+def is_spare_copy(authority: AuthorityState) -> bool:
+    """Return whether this node's root key adds nothing to the copy that all key holders have."""
+    vault = authority.keys.vault
+    return (
+        vault is not None
+        and not vault.sealed.has_passphrase_root_key
+        and bool(authority.ledger.get_shared_root_key(compute_sha256_fingerprint(vault.root)))
+    )
+
+
 def find_copies_for_new_passphrase(authority: AuthorityState, vault: StoredCA) -> Copies | None:
     """Return the root key, if a passphrase that the recovery kit sets here should open it."""
     copies = find_copies(authority, vault)

@@ -109,7 +109,7 @@ def install_ca_key_directory(
         _remove_durably(_make_suffixed_directory_path(directory, OLD_SUFFIX))
 
 
-def remove_ca_key_directory(directory: Path) -> Path | None:
+def remove_ca_key_directory(directory: Path, *, keep_root_key: bool = True) -> Path | None:
     """Remove the CA key directory, if there is one, and any directories left over from crashes.
 
     Returns:
@@ -127,7 +127,7 @@ def remove_ca_key_directory(directory: Path) -> Path | None:
             return None
         kept = (
             _make_suffixed_directory_path(directory, KEPT_SUFFIX)
-            if _directory_may_contain_root_key(directory)
+            if keep_root_key and _directory_may_contain_root_key(directory)
             else None
         )
         removed = _make_suffixed_directory_path(directory, REMOVED_SUFFIX)

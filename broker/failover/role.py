@@ -10,7 +10,7 @@ primary that has a standby needs to do.
 
 import msgspec
 
-from broker.authority import inactive_ca_keys
+from broker.authority import inactive_ca_keys, root_key
 from broker.authority.bundle import LOCAL_PRIMARY, KnownPrimary
 from broker.authority.unlock import drop_unlocked_keys
 from broker.authority.vault import remove_ca_key_directory
@@ -239,14 +239,17 @@ def _demote_to_member(failover: FailoverState, batch: Batch) -> None:
 
 def _unload_and_delete_ca_key(failover: FailoverState, batch: Batch) -> None:
     drop_unlocked_keys(failover.authority)
+    keep = not root_key.is_spare_copy(failover.authority)
     failover.authority.keys.vault = None
     batch.publish(CALockStateChanged("absent"))
-    batch.after_commit.append(lambda: _delete_ca_key_files(failover))
+    batch.after_commit.append(lambda: _delete_ca_key_files(failover, keep_root_key=keep))
 
 
-def _delete_ca_key_files(failover: FailoverState) -> None:
+def _delete_ca_key_files(failover: FailoverState, *, keep_root_key: bool) -> None:
     try:
-        root_key_path = remove_ca_key_directory(failover.paths.authority)
+        root_key_path = remove_ca_key_directory(
+            failover.paths.authority, keep_root_key=keep_root_key
+        )
         if root_key_path is not None:
             log(EventName.STANDBY_REMOVED, detail=f"the root key was kept in {root_key_path}")
         inactive_ca_keys.destroy_those_without_root_key(failover.paths.authority)

@@ -14,6 +14,7 @@ from broker.text import EncodingError, decode_text, read_first_nonblank_line, re
 SECRET_BYTES_MAX = 1024
 PRIVATE_BYTES_MAX = 32_768
 FILE_PREFIX = "file:"
+KIT_CHARACTERS = 56
 STDIN = "-"
 
 
@@ -93,7 +94,10 @@ def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
     """Read the recovery kit from a file, or prompt for its secret."""
     if source:
         return read_secret_file_text(source)
-    return ask_secret(prompts, "Recovery kit (its secret line)", "--kit-file")
+    text = ask_secret(prompts, "Recovery kit (the first line of its secret)", "--kit-file")
+    if sum(map(str.isalnum, text)) < KIT_CHARACTERS:
+        text += " " + ask_secret(prompts, "Its second line", "--kit-file")
+    return text
 
 
 def read_secret_file_text(source: str) -> str:

@@ -118,7 +118,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "approval.pending": AlertText(
             severity="info",
-            summary="a request from {host} is waiting for approval",
+            summary="a request for {host} is waiting for approval",
             many="{count} requests are waiting for approval",
             impact="No certificate is issued until an operator approves.",
             hint="certmesh approval list",

@@ -201,6 +201,13 @@ def test_deposed_primary_erases_its_copy(mesh: InProcessMesh, *, is_removed: boo
     assert list_guessable(mesh["atlas"]) == []
 
 
+def test_removed_first_node_deletes_its_keys_like_any_standby(mesh: InProcessMesh) -> None:
+    promote(mesh, "birch")
+    mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    mesh.run(8_000)
+    assert list(mesh["atlas"].broker.paths.data.rglob("keys.sealed")) == []
+
+
 def test_standby_keeps_an_unshared_key_until_it_is_shared(old_mesh: InProcessMesh) -> None:
     atlas, birch = old_mesh["atlas"], old_mesh["birch"]
     atlas.ask(Service.CONSOLE, DeclineRootKey("ann"), Ack)

@@ -88,6 +88,8 @@ def reissue(
             "hosts and their services get the new chain automatically, and devices with "
             "their next certificate; replace any copy of `ca export --bundle`"
         )
+        if domains or networks:
+            ctx.screen.print_note("hosts that use SSH certificates must repeat `ssh enable`")
     return Exit.OK
 
 
