@@ -41,7 +41,7 @@ def test_names_of_a_member_and_a_guest_never_overlap(
     primary: InProcessBroker, of_member: str, of_guest: str
 ) -> None:
     change_member(primary, "cedar", add=of_member)
-    with pytest.raises(NameNotAllowedError, match="member cedar"):
+    with pytest.raises(NameNotAllowedError, match="host cedar"):
         sign(primary, "proxy", of_guest)
     change_member(primary, "cedar", remove=of_member)
     sign(primary, "proxy", of_guest)

@@ -79,7 +79,7 @@ def test_identical_grant_is_idempotent_and_conflicting_grant_is_rejected(
         grant_service_certificate(three_node_mesh, "cedar", WIKI)
     with pytest.raises(ConflictError, match="different names"):
         grant_service_certificate(three_node_mesh, "birch", "other.home.arpa")
-    with pytest.raises(NameNotAllowedError, match=r"\bmember\b.*\bbirch\b"):
+    with pytest.raises(NameNotAllowedError, match=r"\bhost\b.*\bbirch\b"):
         grant_service_certificate(three_node_mesh, "cedar", "birch.home.internal", label="shop")
     with pytest.raises(NotFoundError, match="no active host"):
         grant_service_certificate(three_node_mesh, "nobody", "x.home.arpa", label="shop")

@@ -39,7 +39,7 @@ def test_every_journal_record_type_has_a_description_template() -> None:
 def test_describe_row_resolves_member_id_to_host_name() -> None:
     renewed = make_audit_log_entry(1, "certificate.renewed", member_id=ID)
     assert describe_audit_entry(renewed, {ID: "nas"}) == "the certificate of nas was renewed"
-    assert describe_audit_entry(renewed, {}) == "the certificate of member cdcdcdcd was renewed"
+    assert describe_audit_entry(renewed, {}) == "the certificate of host cdcdcdcd was renewed"
 
 
 def test_describe_row_distinguishes_san_change_from_rename() -> None:

@@ -34,7 +34,7 @@ def get_bash_completions(*words: str) -> list[str]:
 
 
 def test_completion_offers_commands_subcommands_and_choices() -> None:
-    assert get_bash_completions("do") == ["down", "doctor"]
+    assert get_bash_completions("do") == ["doctor", "down"]
     assert get_bash_completions("config", "v") == ["validate"]
     assert "standby" in get_bash_completions("status", "--wait", "")
 
