@@ -75,12 +75,19 @@ class Report:
 
     Without `has_match`, the revocation matched nobody, so no host counts as enforcing it. Hosts
     that lack it are still named, because it covers certificates that the CA may have lost.
+    The operator has chosen to `keep` some names, so they get no warning.
     """
 
     def __init__(
-        self, ctx: CLIContext, wait_ms: int | None = None, *, has_match: bool = True
+        self,
+        ctx: CLIContext,
+        wait_ms: int | None = None,
+        *,
+        has_match: bool = True,
+        keep: tuple[str, ...] = (),
     ) -> None:
         self._ctx, self._wait_ms, self._has_match = ctx, wait_ms, has_match
+        self._keep = keep
         self._parts: dict[str, Any] = {}
         self.checks: checking_nodes.CheckReach | None = None
 
@@ -188,7 +195,7 @@ class Report:
             )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in view.access:
-            if (
+            if access.name not in self._keep and (
                 access.what != "SSH user"
                 or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned
             ):

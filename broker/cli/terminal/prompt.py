@@ -3,6 +3,10 @@
 import os
 import stat
 import sys
+import termios
+import tty
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import BinaryIO, Protocol
 
 import click
@@ -94,10 +98,39 @@ def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
     """Read the recovery kit from a file, or prompt for its secret."""
     if source:
         return read_secret_file_text(source)
-    text = ask_secret(prompts, "Recovery kit (the first line of its secret)", "--kit-file")
-    if sum(map(str.isalnum, text)) < KIT_CHARACTERS:
-        text += " " + ask_secret(prompts, "Its second line", "--kit-file")
+    require_interactive_terminal(prompts, "the recovery kit is required", "--kit-file")
+    if not (text := ask_recovery_kit("Recovery kit (its secret)")):
+        raise click.UsageError("the recovery kit is required: enter its secret, or use --kit-file")
     return text
+
+
+def ask_recovery_kit(question: str) -> str:
+    """Prompt for the kit's secret, which is printed on two lines. It may be left empty."""
+
+    def ask(prompt: str) -> str:
+        click.echo(f"{prompt}: ", nl=False, err=True)
+        line = sys.stdin.readline(SECRET_BYTES_MAX)
+        click.echo(err=True)
+        if not line:
+            raise click.Abort
+        return line.strip()
+
+    with _hide_input():
+        text = ask(question)
+        is_partial = 0 < sum(map(str.isalnum, text)) < KIT_CHARACTERS
+        return f"{text} {ask('Its second line')}" if is_partial else text
+
+
+@contextmanager
+def _hide_input() -> Iterator[None]:
+    """Turn echo off for several lines. `getpass` would discard the rest of a paste after each."""
+    with ExitStack() as stack:
+        with suppress(termios.error, OSError):
+            mode = termios.tcgetattr(sys.stdin)
+            stack.callback(termios.tcsetattr, sys.stdin, termios.TCSAFLUSH, list(mode))
+            mode[tty.LFLAG] &= ~termios.ECHO
+            termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, mode)
+        yield
 
 
 def read_secret_file_text(source: str) -> str:

@@ -73,10 +73,11 @@ def test_rollover_prompts_for_the_kit(real_mesh, certmesh, kit, home, monkeypatc
     stop_primary_and_await_failover(real_mesh)
     real_mesh.run(2_000)
     birch = real_mesh["birch"].broker
-    answers = iter((PASSPHRASE, birch.creation.recovery))
+    lines = birch.creation.recovery.replace("-", "\n", 1)
     monkeypatch.setattr(CLIContext, "is_interactive", True)
-    monkeypatch.setattr("click.prompt", lambda *_args, **_options: next(answers))
-    started = certmesh("--home", str(home / "birch"), "ca", "rollover", "start", "--json")
+    monkeypatch.setattr("click.prompt", lambda *_args, **_options: PASSPHRASE)
+    start = ("ca", "rollover", "start", "--json")
+    started = certmesh("--home", str(home / "birch"), *start, typed=lines)
     assert birch.ledger.get_rollover_cross_certificate(started.body["next_pin"])
 
 

@@ -50,7 +50,7 @@ def test_yes_confirms_no_guess(real_broker, certmesh, words):
     issue(real_broker, "phone-dana-marie")
     done = certmesh("login", "revoke", *words.split(), "--yes")
     assert done.status == Exit.ATTENTION
-    assert "ssh revoke dana-marie" in done.err
+    assert ("ssh revoke dana-marie" in done.err) == ("--keep" not in words)
     assert "guest revoke phone-dana-marie" in done.err
 
 

@@ -85,7 +85,8 @@ def revoke(
         results = [_try_end(ctx, api, one, reason) for one in chosen]
         groups = map(_get_group, chosen) if chosen else _VERIFIERS
         verifiers = dict.fromkeys(one for group in groups for one in _VERIFIERS[group])
-        report = enforcement.Report(ctx, wait.ms, has_match=bool(chosen)).finish(verifiers, person)
+        reporter = enforcement.Report(ctx, wait.ms, has_match=bool(chosen), keep=keep)
+        report = reporter.finish(verifiers, person)
         parts = report["enforcement"]
         remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
         ctx.screen.print_note("open SSH sessions and connections are not ended")
