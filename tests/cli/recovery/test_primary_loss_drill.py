@@ -144,7 +144,7 @@ def test_drill_fails_when_only_standby_is_locked(
     assert result.status == Exit.FAILED
     lines = result.out.splitlines()
     failed = lines.index("fail  succession      no standby is ready to take over")
-    assert lines[failed + 1].strip().startswith("do: certmesh standby nominate")
+    assert "on the primary: certmesh standby nominate" in lines[failed + 1]
     assert lines[-1] == (
         "this mesh would not survive the loss of its primary: 1 failure, 1 warning"
     )
