@@ -145,9 +145,11 @@ def name_first_expiring_deployment(view: StatusView) -> str:
         return view.outage.deployment
     if view.own is None or view.own.survives_until == view.survives_until:
         return ""
-    services = (entry for entry in view.deployments if entry.kind == "service")
-    first = next((entry for entry in services if entry.not_after == view.survives_until), None)
-    return f"service {first.name} on {first.host}" if first else ""
+    for entry in view.deployments:
+        if entry.kind != "host" and entry.not_after == view.survives_until:
+            name = "SSH" if entry.kind == "ssh" else f"service {entry.name}"
+            return f"{name} on {entry.host}"
+    return ""
 
 
 def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:

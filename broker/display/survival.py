@@ -75,6 +75,8 @@ def _describe_takeover(
             "failure."
         ),
     }[outlook.mode]
+    if outlook.pauses_ocsp:
+        ending += " Until then, OCSP would report no certificate as good."
     losses = []
     if successor.missed_by:
         losses.append(f"However, {abbreviate_list(successor.missed_by)} cannot reach {host}.")

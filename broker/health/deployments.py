@@ -176,8 +176,12 @@ def list_services(
     reports = {report.label: report for report in row.reports} if row else {}
     granted = node.ledger.list_guests_owned_by_member(member_id) if reports else ()
     names = {guest.service: guest.names for guest in granted}
+    new = row.new_since if row else {}
     entries = (
-        replace(_describe_service(host, reports[label], now), names=names.get(label, ()))
+        replace(
+            _describe_service(host, reports[label], now, is_new=label in new),
+            names=names.get(label, ()),
+        )
         for label in sorted(reports)
     )
     return [_apply_objections(node, member_id, entry, now) for entry in entries]
@@ -284,14 +288,22 @@ def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
 
 
 def _describe_service(
-    host: str, report: deployments.DeploymentReport, now: UnixSeconds
+    host: str, report: deployments.DeploymentReport, now: UnixSeconds, *, is_new: bool
 ) -> deployments.Deployment:
     is_expired = report.not_after is not None and report.not_after <= now
     state: deployments.DeploymentState = (
         "expired" if is_expired else deployments.judge_report(report)
     )
     problem = _describe_service_problem(report, now)
-    command = "list" if state == "waiting" else f"renew {shlex.quote(report.label)}"
+    label = shlex.quote(report.label)
+    command = "list" if state == "waiting" else f"renew {label}"
+    hint = f"certmesh cert {command}, on {host}"
+    if is_new and report.step == "probe" and not is_expired:
+        # Not a command to paste, because `cert add` without its options would change the service.
+        hint = (
+            f"configure and reload the server on {host}; to see its settings again, repeat your "
+            f"`cert add {label}` command with the same options"
+        )
     return deployments.Deployment(
         host=host,
         kind="service",
@@ -306,7 +318,7 @@ def _describe_service(
         problem=truncate(f"service {report.label} on {host} {problem}", TEXT_LENGTH_MAX)
         if problem
         else "",
-        hint=truncate(f"certmesh cert {command}, on {host}", TEXT_LENGTH_MAX) if problem else "",
+        hint=truncate(hint, TEXT_LENGTH_MAX) if problem else "",
     )
 
 
@@ -343,7 +355,7 @@ def _describe_ssh(
     certificate = node.ledger.find_certificate(report.serial)
     revoked = find_objections(node, now).revoked
     detail = get_ssh_problem(report, revoked)
-    not_after = certificate.not_after if certificate else None
+    not_after = certificate.not_after if certificate else report.not_after
     state = deployments.judge_report(report)
     if not_after is not None and not_after <= now:
         state = "expired"

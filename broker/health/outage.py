@@ -59,12 +59,14 @@ def build_outage_tolerance_view(
 
 
 def get_own_survival_time(health: HealthState, own: MemberListEntry | None) -> UnixSeconds | None:
-    """Return until when this node and its services keep working. It needs no ledger."""
+    """Return until when this node, its services and SSH keep working. It needs no ledger."""
     if own is None or own.survives_until is None:
         return None
     row = health.node.deployments.get(own.member_id)
-    services = (report.not_after for report in (row.reports if row else ()) if report.not_after)
-    return min((own.survives_until, *services))
+    ssh = health.node.own_certificate.ssh
+    expiries = [report.not_after for report in (row.reports if row else ())]
+    expiries.append(ssh.not_after if ssh else None)
+    return min((own.survives_until, *filter(None, expiries)))
 
 
 def _include_deployments(

@@ -8,6 +8,7 @@ key's path, and the process exits with status 78.
 import errno
 import functools
 import os
+import re
 import tomllib
 from collections.abc import Mapping
 from operator import attrgetter
@@ -128,10 +129,18 @@ def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
     try:
         return msgspec.convert(raw, Settings, strict=True, dec_hook=_decode_duration)
     except (msgspec.ValidationError, ValueError) as error:
-        raise SettingsError(
-            f"{source}: {error}",
-            hint="correct that key with certmesh config set, or remove it with config unset",
-        ) from None
+        raise SettingsError(f"{source}: {error}", hint=_suggest_fix(str(error))) from None
+
+
+def _suggest_fix(error: str) -> str:
+    """Return the hint for a validation error. `config set` cannot repair an unknown name."""
+    if found := re.search(r"unknown field `([\w-]+)` - at `\$\.(\w+)`$", error):
+        return (
+            f"correct its spelling in the file, or run: certmesh config unset {found[2]}.{found[1]}"
+        )
+    if "unknown field" in error:
+        return "correct or remove that name in the file"
+    return "correct that key with certmesh config set, or remove it with config unset"
 
 
 def _decode_duration(kind: type, value: object) -> object:

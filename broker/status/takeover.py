@@ -13,10 +13,12 @@ from broker.wire.node import TakeoverMode, TakeoverOutlook
 
 def predict(status: StatusState, now: UnixSeconds) -> TakeoverOutlook:
     """Return the outlook of a key holder. It assumes that all have the same `[failover]`."""
+    mode, settings = _predict_mode(status.node, now), status.node.settings
     return TakeoverOutlook(
-        mode=_predict_mode(status.node, now),
+        mode=mode,
         root_key=root_key.find_host(status.authority),
         root_key_sharing=root_key.get_sharing(status.authority),
+        pauses_ocsp=mode == "caretaker" and settings.ocsp.enabled and bool(settings.listen.http),
     )
 
 

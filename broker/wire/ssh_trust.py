@@ -112,7 +112,7 @@ class SSHHostReport(Body, frozen=True):
     from an older node, or if there are too many.
     `hint` repeats the advice at the end of `detail` if the state is `failed`.
     `state` is that of the host certificate alone, and `verdict` that of the whole setup. It is null
-    from an older node, and before the first check.
+    from an older node, and before the first check. So is `not_after`, the certificate's expiry.
     """
 
     state: ids.ServedState
@@ -128,6 +128,7 @@ class SSHHostReport(Body, frozen=True):
     allow: Annotated[tuple[AllowedRole, ...], Meta(max_length=ALLOW_MAX)] | None = None
     hint: ids.Text = ""
     verdict: ids.DeploymentState | None = None
+    not_after: ids.UnixSeconds | None = None
 
 
 UNCHECKED = SSHHostReport("unknown")

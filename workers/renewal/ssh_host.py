@@ -17,7 +17,7 @@ from broker.host import openssh, openssh_config, sshd, sshd_usage
 from broker.host.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.units import compute_backoff_ms, compute_due_time
+from broker.units import UnixSeconds, compute_backoff_ms, compute_due_time
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
 from workers.renewal import pipeline
@@ -194,13 +194,14 @@ class SSHHostMaintainer:
             )
         if openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{answer.certificate}\n".encode()):
             log(EventName.CERTIFICATE_RENEWED, host="ssh", serial=issued.serial)
+        not_after = UnixSeconds(min(issued.not_after, 1 << 40))  # "forever" exceeds the wire limit
         if not setup.anchors.authorities or not _exists(openssh.SERVER_DROP_IN, setup):
             # `certmesh ssh enable` is waiting for the certificate, or was interrupted.
-            return SSHHostReport("installed", "", issued.serial)
+            return SSHHostReport("installed", "", issued.serial, not_after=not_after)
         result = self._deploy(server, answer.certificate, previous)
         if result.state == "served" and answer.needs_confirmation:
             self._request(SSHHostKeyBody(key.line, issued.serial, server.proofs))
-        return SSHHostReport(result.state, result.detail, issued.serial)
+        return SSHHostReport(result.state, result.detail, issued.serial, not_after=not_after)
 
     def _deploy(self, server: SSHServer, certificate: str, previous: str) -> pipeline.Result:
         """Have sshd serve the installed certificate."""

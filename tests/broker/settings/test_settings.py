@@ -21,6 +21,20 @@ def _write_settings_file(tmp_path: Path, text: str) -> Path:
     return path
 
 
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ('[health]\ngrase = "1m"', "certmesh config unset health.grase"),
+        ('[helth]\ngrace = "1m"', "in the file"),
+        ("[health]\ngrace = 1", "certmesh config set"),
+    ],
+)
+def test_hint_fits_the_mistake(tmp_path: Path, text: str, advice: str) -> None:
+    with pytest.raises(SettingsError) as raised:
+        load_settings(_write_settings_file(tmp_path, text), {})
+    assert advice in raised.value.hint
+
+
 def test_empty_file_gives_defaults(tmp_path: Path) -> None:
     settings = load_settings(_write_settings_file(tmp_path, ""), {})
     assert settings == Settings()

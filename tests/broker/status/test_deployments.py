@@ -217,6 +217,23 @@ def test_outage_tolerance_counts_an_ssh_host_certificate(mesh: InProcessMesh) ->
     assert (outage.met, outage.deployment) == (False, "SSH on nas")
 
 
+def test_member_counts_its_own_ssh_host_certificate(mesh: InProcessMesh) -> None:
+    nas, not_after = mesh["nas"], UnixSeconds(wall_clock_s() + HOUR_S)
+    report_ssh(nas, SSHHostReport("served", serial="ab" * 8, not_after=not_after))
+    assert get_status(nas).survives_until == not_after
+    assert name_first_expiring_deployment(get_status(nas)) == "SSH on nas"
+
+
+def test_hint_leads_to_the_settings_until_a_service_has_been_served(mesh: InProcessMesh) -> None:
+    deployed = issue(mesh)
+    for command in ("cert add wiki", "cert renew wiki"):
+        report(mesh, fail(deployed, "probe"))
+        for host in ("atlas", "nas"):
+            [warning] = list_warnings(mesh[host])
+            assert command in warning
+        report(mesh, deployed)
+
+
 def test_drill_counts_a_deployed_service(
     mesh: InProcessMesh, capfd: pytest.CaptureFixture[str]
 ) -> None:

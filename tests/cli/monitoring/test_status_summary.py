@@ -118,6 +118,13 @@ def test_survival(states: tuple[str, ...], outlook: Any, tone: str, expected: st
     assert expected in found.text
 
 
+@pytest.mark.parametrize("pauses_ocsp", [False, True])
+def test_survival_mentions_ocsp_only_if_it_would_pause(*, pauses_ocsp: bool) -> None:
+    outlook = TakeoverOutlook("caretaker", pauses_ocsp=pauses_ocsp)
+    view = status(standbys=(sample_primary_entry(), standby("nas", "ready")), takeover=outlook)
+    assert ("OCSP" in survival.describe(view).text) == pauses_ocsp
+
+
 def test_member_does_not_vouch_for_a_standby() -> None:
     desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
     found = survival.describe(status(node=desk, standbys=()))
