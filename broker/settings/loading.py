@@ -134,13 +134,13 @@ def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
 
 def _suggest_fix(error: str) -> str:
     """Return the hint for a validation error. `config set` cannot repair an unknown name."""
-    if found := re.search(r"unknown field `([\w-]+)` - at `\$\.(\w+)`$", error):
-        return (
-            f"correct its spelling in the file, or run: certmesh config unset {found[2]}.{found[1]}"
-        )
-    if "unknown field" in error:
+    unknown = re.search(r"unknown field `(?:([\w-]+)` - at `\$\.(\w+)`$)?", error)
+    if unknown is None:
+        return "correct that key with certmesh config set, or remove it with config unset"
+    key, section = unknown.groups()
+    if section is None:
         return "correct or remove that name in the file"
-    return "correct that key with certmesh config set, or remove it with config unset"
+    return f"correct its spelling in the file, or run: certmesh config unset {section}.{key}"
 
 
 def _decode_duration(kind: type, value: object) -> object:
