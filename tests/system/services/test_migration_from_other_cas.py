@@ -103,7 +103,7 @@ def renew_intermediate_certificate(
     file.write_text(text)
     founder.certmesh("reload" if founder is leader else "up")
     before = str(leader.certmesh("ca", "show")["issuing_not_after"])
-    args = ("ca", "renew", "--passphrase-file", str(secret))
+    args = ("ca", "renew", "--kit-file", str(secret))
     eventually(lambda: founder.run(*args).returncode == 0, within_s=WAIT_S)
 
     def primary_has_new_certificate() -> bool:
@@ -152,8 +152,8 @@ def test_old_root_clients_connect_after_failover_and_ca_renewal(
     atlas.certmesh("member", "names", birch.name, "--add", birch.address)
     birch.certmesh("up")
     atlas.certmesh("standby", "nominate", birch.name, "--wait", f"{WAIT_S}s")
-    secret = tmp_path / "passphrase"
-    secret.write_text(atlas.passphrase)
+    secret = tmp_path / "kit"
+    secret.write_text(atlas.kit)
     secret.chmod(0o600)
     atlas.certmesh("guest", "make", "tv", "--name", TV, "-o", str(tmp_path / "tv.pem"))
 
