@@ -126,8 +126,8 @@ def delete_inactive_ca_and_keys(directory: Path, pin: str) -> None:
         raise StorageError(f"cannot remove {path}: {error.strerror}") from None
 
 
-def destroy_those_without_root_key(directory: Path) -> None:
-    """Delete every inactive CA that has no root key, after this node stops being a key holder.
+def destroy_unneeded(directory: Path, is_spare: Callable[[StoredCA], bool]) -> None:
+    """On a former key holder, delete every inactive CA that has no root key, or a spare one.
 
     Raises:
         StorageError: The deletion failed; it is safe to retry.
@@ -135,7 +135,7 @@ def destroy_those_without_root_key(directory: Path) -> None:
     """
     for pin in list_fingerprint_prefixes(directory):
         vault = load_ca_key_directory(get_inactive_ca_directory(directory, pin))
-        if vault is not None and not vault.sealed.root_key_copies:
+        if vault is not None and (not vault.sealed.root_key_copies or is_spare(vault)):
             delete_inactive_ca_and_keys(directory, pin)
 
 

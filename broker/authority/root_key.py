@@ -184,9 +184,8 @@ def _erase_from(authority: AuthorityState, directory: Path, stored: StoredCA) ->
     return StoredCA(stored.root, stored.issuing, sealed)
 
 
-def is_spare_copy(authority: AuthorityState) -> bool:
-    """Return whether this node's root key adds nothing to the copy that all key holders have."""
-    vault = authority.keys.vault
+def is_spare_copy(authority: AuthorityState, vault: StoredCA | None) -> bool:
+    """Return whether a vault's root key adds nothing to the copy that all key holders have."""
     return (
         vault is not None
         and not vault.sealed.has_passphrase_root_key

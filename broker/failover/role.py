@@ -8,6 +8,8 @@ period may have been replaced. `broker.runtime.last_tick` records the last tick,
 primary that has a standby needs to do.
 """
 
+from functools import partial
+
 import msgspec
 
 from broker.authority import inactive_ca_keys, root_key
@@ -239,7 +241,7 @@ def _demote_to_member(failover: FailoverState, batch: Batch) -> None:
 
 def _unload_and_delete_ca_key(failover: FailoverState, batch: Batch) -> None:
     drop_unlocked_keys(failover.authority)
-    keep = not root_key.is_spare_copy(failover.authority)
+    keep = not root_key.is_spare_copy(failover.authority, failover.authority.keys.vault)
     failover.authority.keys.vault = None
     batch.publish(CALockStateChanged("absent"))
     batch.after_commit.append(lambda: _delete_ca_key_files(failover, keep_root_key=keep))
@@ -252,7 +254,8 @@ def _delete_ca_key_files(failover: FailoverState, *, keep_root_key: bool) -> Non
         )
         if root_key_path is not None:
             log(EventName.STANDBY_REMOVED, detail=f"the root key was kept in {root_key_path}")
-        inactive_ca_keys.destroy_those_without_root_key(failover.paths.authority)
+        is_spare = partial(root_key.is_spare_copy, failover.authority)
+        inactive_ca_keys.destroy_unneeded(failover.paths.authority, is_spare)
         failover.paths.ca_unlock_secret_file.unlink(missing_ok=True)
     except (MeshError, OSError) as error:
         log(EventName.STORAGE_FAILED, detail=f"cannot remove the CA key: {error}")

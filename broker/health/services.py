@@ -128,7 +128,11 @@ def judge_ssh_recovery(node: NodeState, member_id: str, now: UnixSeconds) -> Out
     """Decide whether SSH works again. A host that has only restarted has not checked it yet."""
     report = get_member_ssh_status_report(node, member_id)
     member = node.ledger.member(member_id)
-    if report is None or member is None or member.state != "active":
+    if member is None or member.state != "active":
+        return "obsolete"
+    if not hosts.is_reporting(node, member, now):
+        return "open"
+    if report is None:
         return "obsolete"
     is_failing = report == UNCHECKED or get_ssh_problem(report, find_objections(node, now).revoked)
-    return "open" if is_failing or not hosts.is_reporting(node, member, now) else "fixed"
+    return "open" if is_failing else "fixed"

@@ -19,6 +19,7 @@ SECRET_BYTES_MAX = 1024
 PRIVATE_BYTES_MAX = 32_768
 FILE_PREFIX = "file:"
 KIT_CHARACTERS = 56
+KIT_LINES_MAX = 6
 STDIN = "-"
 
 
@@ -99,26 +100,24 @@ def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
     if source:
         return read_secret_file_text(source)
     require_interactive_terminal(prompts, "the recovery kit is required", "--kit-file")
-    if not (text := ask_recovery_kit("Recovery kit (its secret)")):
-        raise click.UsageError("the recovery kit is required: enter its secret, or use --kit-file")
-    return text
+    return _ask_recovery_kit()
 
 
-def ask_recovery_kit(question: str) -> str:
-    """Prompt for the kit's secret, which is printed on two lines. It may be left empty."""
-
-    def ask(prompt: str) -> str:
-        click.echo(f"{prompt}: ", nl=False, err=True)
-        line = sys.stdin.readline(SECRET_BYTES_MAX)
-        click.echo(err=True)
-        if not line:
-            raise click.Abort
-        return line.strip()
-
+def _ask_recovery_kit() -> str:
+    """Prompt for the kit's secret of two lines. A paste may add blank lines or a heading."""
+    text = ""
     with _hide_input():
-        text = ask(question)
-        is_partial = 0 < sum(map(str.isalnum, text)) < KIT_CHARACTERS
-        return f"{text} {ask('Its second line')}" if is_partial else text
+        for _ in range(KIT_LINES_MAX):
+            question = "Its next line" if text.strip() else "Recovery kit (its secret)"
+            click.echo(f"{question}: ", nl=False, err=True)
+            line = sys.stdin.readline(SECRET_BYTES_MAX)
+            click.echo(err=True)
+            if not line:
+                raise click.Abort
+            text += line
+            if sum(map(str.isalnum, text)) >= KIT_CHARACTERS:
+                break
+    return text
 
 
 @contextmanager

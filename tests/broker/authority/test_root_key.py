@@ -248,6 +248,9 @@ def test_standby_erases_its_copy_of_the_next_root_too(home: Path) -> None:
         assert len(list_guessable(mesh["atlas"])) == 2
         promote(mesh, "borea")
         assert list_guessable(mesh["atlas"]) == []
+        mesh["borea"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+        mesh.run(8_000)
+        assert list(mesh["atlas"].broker.paths.data.rglob("keys.sealed")) == []
 
 
 def test_sharing_waits_for_an_older_standby(old_mesh: InProcessMesh) -> None:

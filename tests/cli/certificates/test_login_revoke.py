@@ -92,3 +92,16 @@ def test_older_primary_is_explained(console, certmesh):
     console.set_error_reply("GET", "/v1/access/dana", MalformedMessageError("unknown request"))
     done = certmesh("login", "revoke", "dana", "--yes")
     assert (done.status, "ssh revoke" in done.err) == (Exit.CONFLICT, True)
+
+
+def test_account_that_used_the_address_is_not_blocked_unasked(real_broker, certmesh):
+    other = "marie@example.org"
+    login.enable(real_broker)
+    login.sign_in(real_broker)
+    login.sign_in(real_broker, other, username=login.ALICE)
+    revoke = ("login", "revoke", login.ALICE, "--yes")
+    assert certmesh(*revoke, "--keep", other).status == Exit.CONFLICT
+    assert login.block(real_broker, other, dry_run=True).changed
+    assert certmesh(*revoke, "--also", other).status == Exit.OK
+    certmesh("login", "unblock", other, "--yes")
+    assert login.block(real_broker, other, dry_run=True).changed

@@ -11,11 +11,11 @@ from broker.cli.terminal.prompt import read_recovery_kit
 from broker.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
 
 
-@pytest.mark.parametrize("separator", ["-", "\n  "])
+@pytest.mark.parametrize("separator", ["-", "\n  ", "\r\n"])
 def test_pasted_kit_is_read_from_one_line_or_two_without_echo(separator, monkeypatch):
     secret = bytes(range(32))
     text = format_recovery_secret(secret)
-    pastes = iter([f"{text[:34]}{separator}{text[35:]}\n".encode()])
+    pastes = iter([f"\nsecret\n{text[:34]}{separator}{text[35:]}\n".encode()])
     outer, inner = os.openpty()
     with os.fdopen(outer, "wb", 0) as keyboard, os.fdopen(inner) as terminal:
         mode = termios.tcgetattr(terminal)

@@ -13,7 +13,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.cli.terminal.prompt import ask_recovery_kit, ask_secret, read_secret_from_file_or_stdin
+from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
 from broker.display.duration import Duration
 from broker.display.formatting import format_date, group_digits
 from broker.errors import MeshError
@@ -104,8 +104,8 @@ def start(
     may_prompt = not (kit_file or without_kit or passphrase_file)
     if may_prompt and root_key.needs_kit(ctx) and api.call(GetRollover()).phase == "none":
         # The kit is optional, because a rollover is also the way out for an owner who has lost it.
-        kit = ask_recovery_kit("Recovery kit (its secret; leave empty to skip cross-signing)")
-        without_kit = not kit
+        ctx.screen.print_note("cross-signing needs the recovery kit; --without-kit skips it")
+        kit = root_key.read_kit(ctx, None)
     request = StartRollover(
         secret.encode(),
         names=names,

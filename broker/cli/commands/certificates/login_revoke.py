@@ -70,6 +70,7 @@ def revoke(
     found = [one for one in found if one.name not in keep]
     names = {person, person.lower() if "@" in person else person, *also}
     chosen = _choose(ctx, found, names, dry_run=dry_run)
+    _require_exact_blocks(api, chosen)
     unmatched = sorted(set(also) - {one.name for one in chosen})
     for name in unmatched if found else [person]:
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
@@ -140,6 +141,21 @@ def _choose(
         else:
             ctx.screen.line(f"to keep: {one.what} {one.name}")
     return chosen
+
+
+def _require_exact_blocks(api: APIClient, chosen: list[Access]) -> None:
+    """A block covers every account that has used the name, so all of them must be chosen."""
+    people = {one.name for one in chosen if _get_group(one) == "login"}
+    for name in sorted(people):
+        accounts = api.call(BlockPerson(name, dry_run=True)).accounts or ()
+        for other in sorted(set(accounts) - people):
+            if api.call(BlockPerson(other, dry_run=True)).changed:
+                raise ConflictError(
+                    f"blocking {name} would also block {other}, who has used that name; "
+                    "nothing was revoked",
+                    hint=f"repeat this with --also {shlex.quote(other)}; if that is someone else, "
+                    f"then run: certmesh login unblock {shlex.quote(other)}",
+                )
 
 
 def _report_rest(
