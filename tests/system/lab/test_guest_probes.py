@@ -45,7 +45,7 @@ def test_guest_probe_state_tracks_the_certificate_that_the_device_serves(
 
     def list_warnings() -> list[str]:
         warnings = json.loads(atlas.run("status").stdout)["warnings"]
-        return [text for text in warnings if "device tv" in text]
+        return [text for text in warnings if " tv " in text]
 
     with birch.background(sys.executable, "-c", DEVICE_SCRIPT, DEVICE, str(installed)) as device:
         assert device.stdout is not None
