@@ -501,6 +501,8 @@ def prune_departed_members(roster: RosterState, batch: Batch, now: UnixSeconds) 
 
     def drop_presence_and_backoff() -> None:
         node.presence.remove_members(expired)
+        for member_id in expired:
+            node.duties.records.pop(member_id, None)
         node.deployments.remove(departed)
         for member_id in departed:
             roster.renewal.backoff.pop((MEMBER_KEY_PREFIX, member_id), None)
@@ -525,7 +527,8 @@ def _list_member_ids_with_presence_or_backoff(roster: RosterState) -> list[str]:
         if (member_id := _get_member_id_from_backoff_key(key))
     )
     node = roster.node
-    return list(dict.fromkeys((*node.presence.ids(), *node.deployments.ids(), *backing_off)))
+    reported = (*node.presence.ids(), *node.deployments.ids(), *node.duties.records)
+    return list(dict.fromkeys((*reported, *backing_off)))
 
 
 def _get_member_id_from_backoff_key(key: Hashable) -> str:

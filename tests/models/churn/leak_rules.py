@@ -32,7 +32,7 @@ CAPS = {
 }
 """Containers that have their own size cap. They count as a leak only above it."""
 
-EXPIRING_CONTAINERS = (r"\.presence\._rows(\[\])?$", r"\.prune_queue$")
+EXPIRING_CONTAINERS = (r"\.presence\._rows(\[\])?$", r"\.prune_queue$", r"\.duties\.records$")
 """Containers whose entries expire a day after the member leaves; checked after an idle day."""
 
 HISTORY_TABLES = frozenset(

@@ -92,7 +92,7 @@ def test_in_memory_state_of_former_members_expires_after_one_idle_day(
         active = {
             member_id for member_id, _ in subsystems.core.ledger.list_active_member_ids_and_hosts()
         }
-        assert {*paused, *subsystems.node.presence.ids()} <= active
+        assert {*paused, *subsystems.node.presence.ids(), *subsystems.node.duties.records} <= active
         assert subsystems.node.presence.ids() & active, (
             "the presence of active members must be kept"
         )
