@@ -38,6 +38,8 @@ if command -v uv >/dev/null 2>&1; then
     install="uv pip install --quiet --python $venv/bin/python --compile-bytecode"
 elif "$python" -c 'import ensurepip' 2>/dev/null; then
     test -d "$venv" || "$python" -m venv "$venv"
+    # An environment that uv created has no pip.
+    "$venv"/bin/python -c 'import pip' 2>/dev/null || "$venv"/bin/python -m ensurepip >/dev/null
     install="$venv/bin/python -m pip install --quiet --disable-pip-version-check --no-input"
 else
     missing "Python's venv module is incomplete on this machine. Run once:" \
