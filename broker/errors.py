@@ -66,7 +66,7 @@ class ErrorCode(StrEnum):
 
 LOST_NODE_HINT = (
     "treat this machine as lost: move its directory away, then run certmesh backup restore "
-    "FILE; or, if another node is now the primary, certmesh join INVITE"
+    "FILE; or, if another host is now the primary, certmesh join INVITE"
 )
 """Recovery hint for a key holder whose files cannot be rebuilt."""
 

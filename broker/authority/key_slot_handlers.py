@@ -296,12 +296,12 @@ def _check_peer_may_hold_key_share(
     unlock.get_mesh_row_or_raise(authority)
     if peer == authority.node.host:
         raise errors.ConflictError(
-            "a node cannot be its own unlock peer", hint="specify another host with --peer HOST"
+            "a host cannot be its own unlock peer", hint="specify another host with --peer HOST"
         )
     member = authority.ledger.member_by_host(peer)
     if member is None:
         raise errors.NotFoundError(
-            f"{peer[:64]!r} is not an active member", hint="certmesh member list"
+            f"{peer[:64]!r} is not an active host", hint="certmesh member list"
         )
     if any(slot.peer_id == member.member_id for slot in sealed.list_key_slots_of_kinds("peer")):
         raise errors.ConflictError(

@@ -89,7 +89,7 @@ def plan_key_share_transfer(
                 "give", slot.slot_id, endpoint, change.new_slot.peer_share
             )
         key_slot_handlers.abort_change(
-            authority, change, errors.NotFoundError(f"{slot.peer} is no longer an active member")
+            authority, change, errors.NotFoundError(f"{slot.peer} is no longer an active host")
         )
     keys = authority.keys
     if keys.vault is None or keys.issuer is not None or keys.locks:
@@ -328,7 +328,7 @@ def _get_ca_node_member_id(authority: AuthorityState, host: str) -> str:
         if holder.endpoint.host == host:
             return holder.member_id
     raise errors.ConflictError(
-        f"{node.host} has not received the member list yet",
+        f"{node.host} has not received the host list yet",
         hint="try again in a few seconds",
         retry_after_ms=5000,
     )

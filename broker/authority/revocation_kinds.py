@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple, get_args
 
-from broker.authority import ssh_trust
+from broker.authority import guest_text, ssh_trust
 from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
 from broker.display.formatting import short_id
@@ -58,14 +58,16 @@ def _plan_for_member(ledger: Ledger, member_id: str, reason: str) -> Reapplicati
     if member is None or member.state != "active":
         return None
     fact = facts.MemberRevoked(member_id, member.host, reason)
-    return Reapplication(fact, f"member {member.host}")
+    return Reapplication(fact, f"host {member.host}")
 
 
 def _plan_for_guest(ledger: Ledger, guest_id: str, reason: str) -> Reapplication | None:
     guest = ledger.get_guest(guest_id)
     if guest is None or not guest.is_active:
         return None
-    return Reapplication(facts.GuestRevoked(guest_id, guest.label, reason), f"guest {guest.label}")
+    return Reapplication(
+        facts.GuestRevoked(guest_id, guest.label, reason), guest_text.describe(ledger, guest)
+    )
 
 
 def _list_guest_name_removal_ids(ledger: Ledger, limit: int) -> list[str]:
@@ -115,7 +117,7 @@ def _plan_reapplying_guest_name_removal(
         tuple(n for n in granted if n != name) for granted in (guest.names, guest.below)
     )
     fact = facts.GuestNamesChanged(guest.guest_id, guest.label, names, guest.lifetime_s, below)
-    return Reapplication(fact, f"the name {name} of guest {guest.label}")
+    return Reapplication(fact, f"the name {name} of {guest_text.describe(ledger, guest)}")
 
 
 def _plan_reapplying_account_deactivation(

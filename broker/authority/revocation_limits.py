@@ -62,10 +62,10 @@ NOUNS = {
     "ssh-host-key": "SSH host keys",
     "ssh-host-cert": "SSH host certificates",
     revocations.SERIALS_LIST: "certificates",
-    revocations.OUTGROWN_LIST: "certificates of renamed members",
-    revocations.MEMBER_KIND: "members",
-    "guest": "guests",
-    "name": "guest names",
+    revocations.OUTGROWN_LIST: "certificates of renamed hosts",
+    revocations.MEMBER_KIND: "hosts",
+    "guest": "devices and services",
+    "name": "names of devices and services",
     "account": "ACME accounts",
     "key": "keys",
     "token": "API tokens",
@@ -155,7 +155,7 @@ def iter_limit_warnings(node: NodeState, now: int) -> Iterator[Problem]:
         yield Problem(
             ProblemCode.BUNDLE_TOO_LARGE,
             f"revocations have grown the trust bundle to {size // 1024} KiB; beyond "
-            f"{PROOF_BYTES_MAX // 1024} KiB, members cannot return it after a restore: certmesh "
+            f"{PROOF_BYTES_MAX // 1024} KiB, hosts cannot return it after a restore: certmesh "
             "backup create",
         )
 

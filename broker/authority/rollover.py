@@ -444,8 +444,8 @@ def _describe_rollover_progress(
         return advice
     if readiness.online_not_ready:
         return (
-            "members receive the next root with the next bundle, and their services at the next "
+            "hosts receive the next root with the next bundle, and their services at the next "
             "renewal"
         )
-    is_ready = "all online members trust the next root: certmesh ca rollover finish"
+    is_ready = "all online hosts trust the next root: certmesh ca rollover finish"
     return phases.OFFLINE_SSH_HOSTS_ADVICE if ssh_away else is_ready

@@ -136,7 +136,7 @@ def require_next_ca_wrapping_key(authority: AuthorityState, pin: str) -> bytes:
         raise ConflictError(
             f"{authority.node.host} does not have the next CA key: it became primary before "
             "fetching it",
-            hint="on the node that started the rollover, run: certmesh standby promote; "
+            hint="on the host that started the rollover, run: certmesh standby promote; "
             "or run: certmesh ca rollover abort, then start a new rollover",
         )
     return key

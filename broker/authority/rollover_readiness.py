@@ -160,7 +160,7 @@ def explain_why_old_ca_is_not_retired(
             "the old CA stays trusted while its SSH certificates are in use "
             f"({', '.join(labels[:GUESTS_LISTED_MAX])}); sign users' keys again: certmesh ssh sign"
         )
-    return "the old CA retires automatically once no member uses its certificates"
+    return "the old CA retires automatically once no host uses its certificates"
 
 
 def _iter_member_rollover_statuses(

@@ -66,8 +66,8 @@ def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> li
     for one in found:
         if one.name == one.member.endpoint.server_name and (old := _find_old_member(node)):
             raise NameNotAllowedError(
-                f"nodes know {one.member.host} as {one.name!r}, and {old} runs an older release "
-                "that would take the service for that node",
+                f"hosts know {one.member.host} as {one.name!r}, and {old} runs an older release "
+                "that would take the service for that host",
                 hint=f"upgrade certmesh on {old} and restart it, or choose another name",
             )
     return found
@@ -131,7 +131,7 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
             yield Problem(
                 ProblemCode.SERVICE_PASSES_FOR_NODE,
                 f"{old} runs an older release, which would take the service {services[0].service} "
-                f"for the node {holder.host}; upgrade certmesh on {old}",
+                f"for the host {holder.host}; upgrade certmesh on {old}",
                 old,
             )
             return

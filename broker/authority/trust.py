@@ -243,7 +243,7 @@ def _activate_ca_named_in_ledger(authority: AuthorityState) -> None:
             raise StorageError(f"the keys of CA {mesh.pin[:16]} are not on this host")
         return  # a standby that has yet to receive the journal rows or the key
     _switch_active_ca(authority, vault, target)
-    log(EventName.CA_ROLLOVER_FINISHED, pin=mesh.pin, detail="this node switched to the new CA key")
+    log(EventName.CA_ROLLOVER_FINISHED, pin=mesh.pin, detail="this host switched to the new CA key")
 
 
 def _adopt_issuing_cert_from_bundle(authority: AuthorityState) -> None:

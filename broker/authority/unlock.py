@@ -359,7 +359,7 @@ def get_mesh_row_or_raise(authority: AuthorityState) -> MeshRow:
     mesh = authority.node.get_mesh_row()
     if mesh is None and authority.node.role == "standby":
         raise errors.ConflictError(
-            "this standby has not fetched the roster yet", retry_after_ms=1000
+            "this standby has not fetched the list of hosts yet", retry_after_ms=1000
         )
     if mesh is None:
         raise errors.ConflictError(

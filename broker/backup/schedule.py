@@ -123,7 +123,7 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
         failure = f" ({backups.progress.failure})" if backups.progress.failure else ""
         return Problem(
             ProblemCode.BACKUP_LACKS_ACTIVE_CA,
-            f"no backup of this node contains the active CA{failure}: certmesh backup create",
+            f"no backup of this host contains the active CA{failure}: certmesh backup create",
         )
     if every_s and backups.progress.failure:
         return Problem(
@@ -132,7 +132,7 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
     if last is not None and thresholds.is_backup_overdue(last.at, every_s, now):
         return Problem(
             ProblemCode.BACKUP_OVERDUE,
-            f"the newest backup of this node is {(now - last.at) // 3600} hours old",
+            f"the newest backup of this host is {(now - last.at) // 3600} hours old",
         )
     return None
 

@@ -26,7 +26,7 @@ def advise(host: str, sharing: RootKeySharing) -> str:
         return f"keep a backup of {host} on another machine"
     if sharing in {"undecided", "declined"}:
         return (
-            f"import it from a backup of the node that created the CA: {SHARE_COMMAND} --backup "
+            f"import it from a backup of the host that created the CA: {SHARE_COMMAND} --backup "
             "FILE; without one, replace the CA: certmesh ca rollover start"
         )
     return "replace the CA: certmesh ca rollover start"

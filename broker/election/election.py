@@ -58,7 +58,7 @@ from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 PRIMARY_PHASES = (Phase.PENDING, Phase.SERVING, Phase.CARETAKING)
 STANDBY_PHASES = (Phase.FOLLOWING, Phase.SUSPECTING)
 CAUSE_OPERATOR = "operator"
-CAUSE_MISSING_ROWS = "another node may have journal rows that this node lacks"
+CAUSE_MISSING_ROWS = "another host may have journal rows that this host lacks"
 
 
 class Election:
@@ -572,10 +572,10 @@ class Election:
         Check this on every write, because after a pause a write can arrive before the next tick.
         """
         if not self.is_serving_as_primary:
-            return f"{self.phase}: another node is or may be the primary"
+            return f"{self.phase}: another host is or may be the primary"
         if self.pause_detector.was_paused(now_ms):
             return (
-                "pending: this node was paused and has not checked with the other key holders yet"
+                "pending: this host was paused and has not checked with the other key holders yet"
             )
         return f"pending: {CAUSE_MISSING_ROWS}" if self.highest_head > inputs.version else ""
 
@@ -588,7 +588,7 @@ class Election:
         if inputs.get_key_holders_except(self.host) and not (
             self._operator_confirmed or self.contacts.list_recently_contacted_hosts(now_ms)
         ):
-            return "isolated: no contact with any other node for a full grace period"
+            return "isolated: no contact with any other host for a full grace period"
         return "full"
 
     def explain_unready_standby(self, inputs: ElectionInputs) -> str:

@@ -156,7 +156,7 @@ class LeasedElection(election.Election):
             effects.append(
                 self._change_phase(
                     phases.TransitionReason.SETTLED,
-                    f"this node holds the leader lease for term {self.term}",
+                    f"this host holds the leader lease for term {self.term}",
                 )
             )
 
@@ -204,7 +204,7 @@ class LeasedElection(election.Election):
     def write_blocker(self, inputs: ElectionInputs, now_ms: Millis) -> str:
         """Return why this node must not write or sign anything now, or "" if it may."""
         if not self.is_serving_as_primary:
-            return f"{self.phase}: another node is or may be the primary"
+            return f"{self.phase}: another host is or may be the primary"
         if now_ms >= self._lease_expires_ms:
             return "pending: the leader lease has expired"
         return (

@@ -114,7 +114,7 @@ def explain_why_takeover_is_unjustified(
     if inputs.others <= 1:
         return "lone pair" if config.lone_pair == "wait" else ""
     if not witnesses:
-        return "isolated: no contact with any other node for a full grace period"
+        return "isolated: no contact with any other host for a full grace period"
     members = len(set(witnesses) - set(inputs.key_holders))
     if config.mode == "witnessed" and members < config.witnesses:
         return f"{members} of {config.witnesses} witnesses"
@@ -124,5 +124,5 @@ def explain_why_takeover_is_unjustified(
 def describe_takeover_evidence(primary: str, silent_ms: int, witnesses: Iterable[str]) -> str:
     """Describe the evidence for a takeover, for the journal and for alerts."""
     names = ", ".join(sorted(witnesses)[:WITNESSES_LISTED_MAX])
-    confirmation = f"confirmed by {names}" if names else "not confirmed by another node"
+    confirmation = f"confirmed by {names}" if names else "not confirmed by another host"
     return f"no heartbeat from {primary} for {silent_ms / 1000:.1f} s ({confirmation})"

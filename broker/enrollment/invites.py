@@ -245,7 +245,7 @@ def _check_host_name_free_or_rejoinable(
     missing = [name for name in extra_sans if name not in member.sans]
     add_options = " ".join(f"--add {name}" for name in missing)
     raise errors.AlreadyEnrolledError(
-        f"{member.host} is already an active member"
+        f"{member.host} is already an active host"
         + (f", but its certificate does not include {', '.join(missing)}" if missing else ""),
         hint=f"certmesh member names {member.host} {add_options}"
         if missing

@@ -25,7 +25,7 @@ REASON_LENGTH_MAX = 200
 """Maximum length of a revocation reason quoted in an approval note."""
 ADDRESS_RESERVATION_S = 3600
 """How long an offline member is assumed to keep its address. DHCP leases last longer than this."""
-REPLACES_MEMBER = "{host} is an active member: approving replaces it"
+REPLACES_MEMBER = "{host} is an active host: approving replaces it"
 
 
 def check_addresses_unused(

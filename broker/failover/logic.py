@@ -125,7 +125,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
     @property
     def status_text(self) -> str:
         """The poll's status as a clause for an operator-facing message."""
-        leader, term = self.newest.primary or "another node", self.newest.term
+        leader, term = self.newest.primary or "another host", self.newest.term
         match self.decision_on_resuming_as_primary:
             case "asking":
                 done = sum(
@@ -134,7 +134,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
                 return f"polling the members, {done} of {len(self.others)} done"
             case "led":
                 return (
-                    f"{leader} is the primary in term {term}, so this node must not become primary"
+                    f"{leader} is the primary in term {term}, so this host must not become primary"
                 )
             case "silent":
                 return f"{leader}, the primary in term {term}, does not answer"

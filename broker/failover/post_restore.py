@@ -251,7 +251,7 @@ def find_warning(failover: FailoverState) -> Problem | None:
             return Problem(
                 ProblemCode.RESTORE_SUPERSEDED,
                 f"{leader} is the primary in term {poll.newest.term}, so this restored "
-                "node must not become primary. Run this here: certmesh ca destroy, then join "
+                "host must not become primary. Run this here: certmesh ca destroy, then join "
                 "again and become a standby",
             )
         case "silent":
@@ -263,7 +263,7 @@ def find_warning(failover: FailoverState) -> Problem | None:
             )
         case _:
             return Problem(
-                ProblemCode.RESTORE_CHECKING, f"this node was {restore.promotion_blocked_reason}"
+                ProblemCode.RESTORE_CHECKING, f"this host was {restore.promotion_blocked_reason}"
             )
 
 
@@ -294,9 +294,9 @@ def _describe_member_poll_result(restore: RestoreProgress) -> str:
     poll, mark = restore.poll, restore.mark
     lost = max(0, poll.newest.sequence - poll.own.sequence)
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
-    text = f"{answered} of {format_count(poll.polled_host_count, 'member')} answered"
+    text = f"{answered} of {format_count(poll.polled_host_count, 'host')} answered"
     if mark.rolled_back:
-        text = f"members have seen row {mark.sequence} of term {mark.term}, which is lost; {text}"
+        text = f"other hosts saw row {mark.sequence} of term {mark.term}, which is lost; {text}"
     else:
         text += " after the restore"
         if poll.newest.term == poll.own.term and lost:

@@ -59,7 +59,7 @@ def promote_this_node(
     is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force
     leader = election.leader.host if election.leader else "the primary"
     if leader == node.host:
-        detail = f"{leader} gave up the primary role, and no other node is known to have taken it"
+        detail = f"{leader} gave up the primary role, and no other host is known to have taken it"
     elif is_alive:
         detail = f"{leader} is running and is asked to hand over"
     else:

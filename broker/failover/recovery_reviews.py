@@ -48,6 +48,6 @@ def describe_revocations(
     if rule == ROLLBACK_RULE:
         summary = f"{host} was rolled back to an earlier state, as by a snapshot ({lost})"
     else:
-        summary = f"members knew of revocations that {host} had lost ({lost})"
+        summary = f"other hosts knew of revocations that {host} had lost ({lost})"
     summary += f"; revoked again: {recovered}" if recovered else "; no revocation was missing"
     return truncate(summary, SUMMARY_LENGTH_MAX), (_REPEAT_CHANGES, _REVOKE_UNLISTED)

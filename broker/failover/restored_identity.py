@@ -56,7 +56,7 @@ def save_new_member_id_to_membership_file(failover: FailoverState) -> None:
     try:
         write_membership(failover.paths, updated)
     except OSError as error:
-        log(EventName.STORAGE_FAILED, detail=f"cannot save this node's new identity: {error}")
+        log(EventName.STORAGE_FAILED, detail=f"cannot save this host's new identity: {error}")
 
 
 def _is_new_member_id_not_yet_saved(mark: RestoreMarker, member_id: Hex) -> bool:

@@ -76,7 +76,7 @@ def start_recovery_if_journal_rolled_back(
     batch.on_rollback.append(lambda: setattr(failover, "restored", before))
     start_post_restore_poll(failover, mark)
     assert node.election is not None
-    detail = f"members have seen row {head.sequence} of term {head.term}, which this node has lost"
+    detail = f"other hosts saw row {head.sequence} of term {head.term}, which this host has lost"
     log(EventName.AUDIT_BROKEN, term=head.term, sequence=head.sequence, detail=detail)
     apply_election_effects(failover, batch, node.election.suspend(detail, now_ms), now_ms)
     batch.publish(RosterSyncRequested())

@@ -108,7 +108,7 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     if expiry and not found and health.node.role != "primary":
         yield _describe_overdue(own.host, expiry)
     if failure and failure != health.node.own_certificate.detail:
-        text = f"renewal of this node's certificate is failing: {failure}"
+        text = f"renewal of this host's certificate is failing: {failure}"
         found.append(Problem(Code.CERTIFICATE_RENEWAL_FAILING, text))
     for problem in found:
         yield attach(
@@ -117,7 +117,7 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     crl_until = expiry_dates.get_for_local_ca_and_crl(health.authority).crl
     if crl := expiry_dates.format_crl_expiry_warning(crl_until, now):
         failed = _alert_failure(health, own, failure or f"its {crl}")
-        yield Finding(Code.CRL_EXPIRING, f"this node's {crl}: certmesh doctor", notices=failed)
+        yield Finding(Code.CRL_EXPIRING, f"this host's {crl}: certmesh doctor", notices=failed)
 
 
 def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
@@ -131,35 +131,35 @@ def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     if own.damage and not own.present:
         yield Problem(
             Code.CERTIFICATE_UNUSABLE,
-            f"this node has no certificate that is intact ({own.damage}), so peers reject it: "
+            f"this host has no certificate that is intact ({own.damage}), so peers reject it: "
             f"{recovery_hint}",
         )
     elif not own.present:
         yield Problem(
             Code.CERTIFICATE_MISSING,
-            "this node has no certificate yet; to see what the renewal is waiting for: certmesh ps",
+            "this host has no certificate yet; to see what the renewal is waiting for: certmesh ps",
         )
     elif own.is_expired(now):
         yield Problem(
             Code.CERTIFICATE_EXPIRED,
-            f"this node's certificate has expired, so peers reject it: {recovery_hint}",
+            f"this host's certificate has expired, so peers reject it: {recovery_hint}",
         )
     elif local_retry.is_own_certificate_not_yet_valid(health.renewal, now):
         clock = f"the local time is {format_rfc3339(now)}"
         yield Problem(
             Code.CERTIFICATE_NOT_YET_VALID,
-            f"this node's certificate is not yet valid, so peers reject it: {clock}; if that is "
+            f"this host's certificate is not yet valid, so peers reject it: {clock}; if that is "
             f"correct, {recovery_hint}",
         )
     elif own.state in {"stale", "failed"}:
         yield Problem(
             Code.CERTIFICATE_NOT_DEPLOYED,
-            f"this node serves an old certificate ({own.detail}): certmesh hook log",
+            f"this host serves an old certificate ({own.detail}): certmesh hook log",
         )
     elif own.damage:
         yield Problem(
             Code.CERTIFICATE_DAMAGED,
-            f"this node's newest certificate is damaged ({own.damage}) and is being replaced",
+            f"this host's newest certificate is damaged ({own.damage}) and is being replaced",
         )
 
 

@@ -55,7 +55,7 @@ def list_deployments(
     members = _list_members(roster, request, limit + 1, caller.now)
     if request.host and not members:
         raise NotFoundError(
-            f"this node knows no active member {request.host[:80]!r}", hint="certmesh status"
+            f"there is no active host {request.host[:80]!r}", hint="certmesh status"
         )
     entries: list[deployments.Deployment] = []
     size_bytes = 0

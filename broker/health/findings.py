@@ -138,7 +138,7 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     if reason := node.get_membership_rejection_reason():
         yield Problem(
             ProblemCode.NODE_REMOVED,
-            f"this node was removed from the mesh and its certificate is rejected: {reason}; to "
+            f"this host was removed from the mesh and its certificate is rejected: {reason}; to "
             f"rejoin: {format_rejoin_hint(node.host, *node.get_membership_rejection())}",
         )
     if health.core.storage is not None:
@@ -175,7 +175,7 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
     for host in missing[-UNKNOWN_HOSTS_SHOWN:]:
         yield Problem(
             ProblemCode.MEMBER_UNKNOWN,
-            f"{host} has a certificate from this CA but is not in the roster, which can happen "
+            f"{host} has a certificate from this CA but is not a known host, which can happen "
             f"after a restore: certmesh invite create {host}; then on that host: "
             f"{peer_auth.REMOTE_REJOIN_HINT}",
             host,
@@ -229,7 +229,7 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
         yield Problem(
             ProblemCode.AUDIT_WITNESS_MISMATCH,
             f"{witness.host} recorded audit log entry {witness.head.sequence}, which is missing or "
-            "different on this node: certmesh audit verify",
+            "different on this host: certmesh audit verify",
             witness.host,
         )
     if node.role == "primary":
@@ -247,7 +247,7 @@ def _iter_unreachable_primary(health: HealthState, at: Moment) -> Iterator[Probl
         yield Problem(
             ProblemCode.PRIMARY_UNREACHABLE,
             f"the primary {primary.host} has not answered for {format_duration_floor(silent_s)}, "
-            f"so this node may miss renewals and revocations; {_format_address_hint(health)}",
+            f"so this host may miss renewals and revocations; {_format_address_hint(health)}",
             primary.host,
         )
 
@@ -285,7 +285,7 @@ def _collect_unresponsive_standbys(health: HealthState, at: Moment) -> Iterable[
         yield Problem(
             ProblemCode.STANDBY_SILENT,
             f"standby {host} has not answered for {format_duration_floor(silent_s)} and cannot "
-            f"serve this node if {primary.host} fails: certmesh status, on {host}",
+            f"serve this host if {primary.host} fails: certmesh status, on {host}",
             host,
         )
 
@@ -365,7 +365,7 @@ def _collect_outage_tolerance(
     )
     many = outage.short_members != 1
     weakest = f"the certificate of {outage.deployment}" if outage.deployment else host
-    subject = f"{outage.short_members} members expire" if many else f"{weakest} expires"
+    subject = f"{outage.short_members} hosts expire" if many else f"{weakest} expires"
     first = f", starting with {weakest}" if many else ""
     warning = f"the outage budget of {budget} is not met: {subject} within that time{first}"
     yield Problem(

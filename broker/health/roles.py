@@ -116,7 +116,7 @@ def get_takeover_wait_ms(health: HealthState, now_ms: Millis) -> int | None:
 
 
 def describe_storage_failure(health: HealthState, error: StorageFailure | StorageError) -> Finding:
-    host, effect = health.node.host, "this node cannot store updates"
+    host, effect = health.node.host, "this host cannot store updates"
     if health.node.role == "primary":
         effect = "nothing can be issued, renewed or revoked"
     notice = Notice("storage.failed", host, host, error.detail, delay_ms=STORAGE_DELAY_MS)

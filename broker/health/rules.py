@@ -168,7 +168,7 @@ RULES: Mapping[str, Rule] = {
     Code.MEMBER_UNKNOWN: Rule("warning", "mesh", After(), "certmesh invite create {subject}"),
     Code.NODE_CLONED: Rule("error", "local", Covered("member.doubled"), "certmesh doctor"),
     Code.NODE_REMOVED: Rule(
-        "error", "local", Never("An operator removed the node."), "certmesh join INVITE"
+        "error", "local", Never("An operator removed the host."), "certmesh join INVITE"
     ),
     Code.NOTIFY_ONLY_ON_STANDBY: Rule(
         "warning", "local", After(), "certmesh config share, on {subject}"

@@ -11,7 +11,7 @@ from broker.wire.problems import Problem, ProblemCode
 
 LOG_INTERVAL_MS = 600_000
 CLOCK_HINT = (
-    "set this machine's clock (chrony, timesyncd); if it is correct and no member is reachable, "
+    "set this machine's clock (chrony, timesyncd); if it is correct and no host is reachable, "
     "restart the node to confirm it: certmesh down, certmesh up"
 )
 

@@ -72,7 +72,7 @@ def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[Pro
             ProblemCode.MEMBER_CLONED,
             f"two machines run as {host}{where}; one has a copy of the other's disk, and only "
             f"the {'first' if where else 'original'} is accepted. To make the copy a separate "
-            f"member: {SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
+            f"host: {SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
             f"of {host} is "
             f"compromised: certmesh member revoke {host}",
             host,
@@ -85,7 +85,7 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
         return
     fix = "stop this node: certmesh down"
     if node.role == "member":
-        fix = f"to make this node a separate member: {SEPARATE_CLONE_HINT.format(host=node.host)}"
+        fix = f"to make this machine a separate host: {SEPARATE_CLONE_HINT.format(host=node.host)}"
     yield Problem(
         ProblemCode.NODE_CLONED,
         f"another machine, at {node.mesh_view.original_address}, was already running as "

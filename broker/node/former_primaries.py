@@ -37,6 +37,6 @@ def extend_hint(node: NodeState, hint: str) -> str:
     if hosts := list_absent(node):
         hint += (
             f"; if the former primary {hosts[0]} granted it but did not replicate it, repeat this "
-            "command when that node is back"
+            "command when that host is back"
         )
     return hint

@@ -232,7 +232,7 @@ def _verify_peer_against_roster(
         if guest is not None:
             raise errors.NotAMemberError(
                 f"{guest.label} is a service or device, not a host",
-                hint=f"to enroll it as a node: certmesh invite create {guest.label}-node",
+                hint=f"to enroll it as a host: certmesh invite create {guest.label}-node",
             )
         # A former primary may present a certificate that it issued before learning of its
         # revocation.
@@ -244,7 +244,7 @@ def _verify_peer_against_roster(
         raise errors.NotPrimaryError(f"{node.host} has no record of this certificate yet")
     if record is None or record[1].fingerprint != peer.fingerprint:
         raise errors.NotAMemberError(
-            "this certificate is not in the roster", hint="join again: certmesh join INVITE"
+            "this certificate belongs to no known host", hint="join again: certmesh join INVITE"
         )
     member, certificate = record
     _reject_revoked_member_or_certificate(node, member, certificate)
@@ -352,7 +352,7 @@ def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> No
         return
     member, certificate = record
     if certificate.fingerprint != peer.fingerprint:
-        raise errors.NotAMemberError("the roster has a different certificate with this serial")
+        raise errors.NotAMemberError("the CA issued a different certificate with this serial")
     _reject_revoked_member_or_certificate(node, member, certificate)
 
 

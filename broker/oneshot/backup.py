@@ -198,7 +198,7 @@ def _verify_ledger_copy(copy: Path, host: str) -> tuple[MeshRow, RolloverRow | N
         mesh = ledger.mesh()
         if mesh is None:
             raise errors.NoMeshError(
-                "this host has no roster", hint="back up the primary or a standby"
+                "this host has no copy of the CA", hint="back up the primary or a standby"
             )
         if mismatched := ledger.find_corrupt_derived_tables():
             raise errors.LedgerDamagedError(

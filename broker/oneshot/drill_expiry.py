@@ -80,7 +80,7 @@ class RenewalAtExpiryDrill(FailoverDrill):
         _require_no_failures(failures, count)
         return CheckResult(
             "ok",
-            f"test renewals at expiry succeeded for {format_count(count, 'member')}; the "
+            f"test renewals at expiry succeeded for {format_count(count, 'host')}; the "
             "certificates were discarded",
         )
 
@@ -128,12 +128,12 @@ class RenewalAtExpiryDrill(FailoverDrill):
         if grace_s:
             return CheckResult(
                 "ok",
-                "a member whose certificate has expired can still renew with its "
+                "a host whose certificate has expired can still renew with its "
                 f"old key for {format_duration_floor(grace_s)}",
             )
         return CheckResult(
             "warn",
-            "a member that is offline when its certificate expires must be re-enrolled manually",
+            "a host that is offline when its certificate expires must be re-enrolled manually",
             "re-enroll it: certmesh invite create HOST --rejoin; or allow late renewals now: "
             "certmesh ca policy set expired_grace=7d",
         )

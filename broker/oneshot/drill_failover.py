@@ -167,7 +167,7 @@ class FailoverDrill:
         }
         if len(pins) != 1:
             raise LedgerDamagedError(
-                "the root certificate does not match the pin in the roster or the membership file"
+                "the root certificate does not match the pin in the ledger or the membership file"
             )
         credential = read_key_slot_secret(self._paths.ca_unlock_secret_file)
         kinds = {slot.kind for slot in vault.sealed.slots}
@@ -206,7 +206,7 @@ class FailoverDrill:
         if primaries != [membership.host]:
             listed = ", ".join(primaries) or "nobody"
             raise LedgerDamagedError(
-                f"after the simulated failover, the roster lists {listed} as primary"
+                f"after the simulated failover, the ledger lists {listed} as primary"
             )
         return CheckResult("ok", f"simulated a failover from term {before} to term {ledger.term}")
 
@@ -294,6 +294,6 @@ class FailoverDrill:
         mesh = self._get_copied_ledger().mesh()
         if mesh is None:
             raise NoMeshError(
-                "this host has no roster", hint="run the drill on the primary or a standby"
+                "this host has no copy of the CA", hint="run the drill on the primary or a standby"
             )
         return mesh

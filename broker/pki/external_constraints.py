@@ -105,7 +105,7 @@ class ExternalChain:
             issuing: The current intermediate certificate.
         """
         affects_members = bool(self.find_names_violating_constraints([f"*.{domain}"]))
-        affected = "some certificates" + ", including every member's own" * affects_members
+        affected = "some certificates" + ", including every host's own" * affects_members
         yield from self.describe_name_constraint_violations(allowed, affected)
         if len(self._served) > 1:
             yield Problem(

@@ -148,7 +148,7 @@ def decrypt_key_material(
         raw = make_hpke_suite().decrypt(sealed, key.private, info=binding.encode_hpke_info())
     except (InvalidTag, ValueError):
         raise KeyRejectedError(
-            "cannot decrypt the key package: this node's certificate was renewed during the "
+            "cannot decrypt the key package: this host's certificate was renewed during the "
             "transfer, or the package is for another request or was modified in transit",
             hint=RETRY_HINT,
         ) from None
@@ -158,7 +158,7 @@ def decrypt_key_material(
         # Omit the decoder's message, which could reveal secret content.
         raise KeyRejectedError(
             "the decrypted key package is not in a format that this release supports",
-            hint="use the same release on both nodes",
+            hint="use the same release on both hosts",
             reason=Reason.KEY_PACKAGE_UNSUPPORTED,
         ) from None
 

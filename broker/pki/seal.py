@@ -281,7 +281,7 @@ def decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes:
     """
     if not sealed.has_passphrase_root_key:
         raise NotFoundError(
-            "this node does not hold the root key in a form that the passphrase opens",
+            "this host does not hold the root key in a form that the passphrase opens",
             hint="use the recovery kit with --kit-file PATH; to see where the key is: "
             "certmesh ca show",
         )
@@ -321,7 +321,7 @@ def decrypt_root_key_with_recovery_kit(sealed: SealedKeys, secret: bytes) -> byt
 def _require_root_key_present(sealed: SealedKeys) -> None:
     if not sealed.root_key_copies:
         raise NotFoundError(
-            "this node does not hold the root key in a form that this secret opens",
+            "this host does not hold the root key in a form that this secret opens",
             hint="to see where it is and what opens it: certmesh ca show",
         )
 

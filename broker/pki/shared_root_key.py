@@ -70,7 +70,7 @@ def decrypt(copy: bytes, root: bytes, sealed: seal_format.SealedKeys, secret: by
     except ValueError:
         raise LedgerDamagedError(
             "the journal's copy of the root key does not belong to this root",
-            hint="use the node that created the CA, or replace the CA: certmesh ca rollover start",
+            hint="use the host that created the CA, or replace the CA: certmesh ca rollover start",
         ) from None
     return root_key
 

@@ -213,7 +213,7 @@ def _verify_member_created_csr(
     leaf = parse_der_certificate(proof.leaf)
     record = renewal.ledger.certificate(format_serial(leaf))
     if record is None or record[1].fingerprint != compute_sha256_fingerprint(proof.leaf):
-        raise ValueError("not in the roster")
+        raise ValueError("not a known host")
     if record[0].member_id != member.member_id or record[
         1
     ].serial not in get_member_newest_and_served_serials(renewal, member):

@@ -103,7 +103,7 @@ def _verify_key_possession(
     record = renewal.ledger.certificate(format_serial(leaf))
     if record is None or record[1].fingerprint != compute_sha256_fingerprint(request.leaf):
         raise errors.NotAMemberError(
-            "this certificate is not in the roster", hint="join again: certmesh join INVITE"
+            "this certificate belongs to no known host", hint="join again: certmesh join INVITE"
         )
     try:
         key.verify(

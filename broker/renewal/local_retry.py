@@ -183,7 +183,7 @@ def _iter_known_ca_endpoints(renewal: RenewalState, now_ms: Millis) -> Iterator[
 def describe_certificate_recovery(renewal: RenewalState, now: UnixSeconds) -> str:
     """Describe how this node recovers from having no valid certificate, for a status warning."""
     if renewal.node.role == "primary":
-        return "it will renew as soon as the CA key is unlocked and this node is serving"
+        return "it will renew as soon as the CA key is unlocked and this host is serving"
     if not renewal.node.own_certificate.present:
         return REJOIN_HINT.format(host=renewal.node.host)
     if renewal.own_failure:

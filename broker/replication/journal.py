@@ -52,7 +52,7 @@ def serve_journal_entries_to_standby(
     if replication.ledger.is_shared:
         raise errors.ConflictError(
             f"this mesh uses a shared database, but {holder.host} is not configured to use it",
-            hint="set broker.database on that node to the same value as on "
+            hint="set broker.database on that host to the same value as on "
             f"{replication.node.host}",
         )
     common_position = long_poll.record_follower_position(
@@ -242,7 +242,7 @@ def _require_machine_key_signature(
     """
     member = replication.ledger.member_by_host(holder.host)
     if member is None:
-        raise errors.NotAMemberError(f"{holder.host} is not in the roster")
+        raise errors.NotAMemberError(f"{holder.host} is not a known host")
     if member.holder_key or replication.node.rollover() is not None:
         machine_key.verify_machine_key_signature(
             replication.authority, member, "adopt", (request.page,), request.proof

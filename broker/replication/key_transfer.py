@@ -30,7 +30,7 @@ from broker.wire.events import CALockStateChanged
 from broker.wire.ids import Service
 from broker.wire.replication import EncryptedCAKeyPackage, FetchCAKey, InstallCAKey
 
-AWAITING_ROW_HINT = "no action needed: this node retries after replicating the next rows"
+AWAITING_ROW_HINT = "no action needed: this host retries after replicating the next rows"
 
 
 @handler(by=Service.GATEWAY)

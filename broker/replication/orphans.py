@@ -117,7 +117,7 @@ def merge_own_unreplicated_entries(
         if replication.core.error_throttle.allow("orphans", now_ms, LOG_INTERVAL_MS):
             log(
                 EventName.ROSTER_REJECTED,
-                detail=f"cannot merge this node's orphan rows: {error.detail}",
+                detail=f"cannot merge this host's orphan rows: {error.detail}",
             )
         return
     batch.mark_unreplicated_entries_merged([bytes.fromhex(line.hash) for line in page.lines])

@@ -75,12 +75,12 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
         yield Problem(
             ProblemCode.REVIEW_ROLLBACK,
             "the primary was rolled back to an earlier state; revocations were recovered from "
-            "members, but other changes may be lost: certmesh review list",
+            "hosts, but other changes may be lost: certmesh review list",
         )
     elif RECOVERED_RULE in rules:
         yield Problem(
             ProblemCode.REVIEW_RECOVERED_REVOCATIONS,
-            "lost revocations were recovered from members: certmesh review list",
+            "lost revocations were recovered from other hosts: certmesh review list",
         )
     if conflicts := conflicts - len(services) - sum(rule in RECOVERY_RULES for rule in rules):
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"

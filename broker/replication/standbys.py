@@ -177,7 +177,7 @@ def trigger_roster_sync(
 ) -> Ack:
     """Wake the roster-sync worker."""
     if replication.node.role == "primary":
-        raise ConflictError("this host is the primary and has no node to sync from")
+        raise ConflictError("this host is the primary and has nothing to sync from")
     batch.publish(RosterSyncRequested())
     return Ack()
 
@@ -185,7 +185,7 @@ def trigger_roster_sync(
 def _require_active_member(replication: ReplicationState, host: str) -> MemberRow:
     member = replication.ledger.member_by_host(host)
     if member is None:
-        raise NotFoundError(f"no active member {host[:64]!r}", hint="certmesh member list")
+        raise NotFoundError(f"no active host {host[:64]!r}", hint="certmesh member list")
     return member
 
 

@@ -112,7 +112,7 @@ def apply_primary_signed_host_rename(
     try:
         statement = verify_signed_member_name(roster.failover, signed)
     except errors.ClaimRejectedError as error:
-        log(EventName.ROSTER_REJECTED, reason=f"rejected a new name for this node: {error.detail}")
+        log(EventName.ROSTER_REJECTED, reason=f"rejected a new name for this host: {error.detail}")
         return
     if statement.member_id != membership.member_id:
         return
@@ -179,7 +179,7 @@ def _apply_new_host_name(roster: RosterState, host: str, name: str) -> None:
         symlink_renamed_certificate_directory(roster.paths.certificates, before, renamed.host)
         write_membership(roster.paths, renamed)
     except OSError as error:
-        log(EventName.STORAGE_FAILED, detail=f"cannot rename this node to {renamed.host}: {error}")
+        log(EventName.STORAGE_FAILED, detail=f"cannot rename this host to {renamed.host}: {error}")
         return
     node.update_membership(renamed)
     restore_election_from_saved_state(roster.failover, boottime_ms())
@@ -236,7 +236,7 @@ def unblock_revoked_host_name(
     roster.node.require_no_other_primary_possible(caller.now_ms)
     host = request.host
     if roster.ledger.member_by_host(host) is not None:
-        raise errors.ConflictError(f"{host} is an active member and does not need to be reinstated")
+        raise errors.ConflictError(f"{host} is an active host and does not need to be reinstated")
     if roster.ledger.find_latest_member_by_host(host) is None:
         raise errors.ConflictError(
             f"no host has ever been named {host!r}", hint="certmesh member list"
@@ -350,7 +350,7 @@ def start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
 def _require_active_member(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host)
     if member is None:
-        raise errors.NotFoundError(f"no active member named {host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active host named {host!r}", hint="certmesh member list")
     return member
 
 
@@ -397,7 +397,7 @@ def _check_host_name_free(roster: RosterState, member: MemberRow, new: str) -> N
     if new == member.host:
         raise errors.ConflictError(f"the host is already named {new}", already=True)
     if roster.ledger.member_by_host(new) is not None:
-        raise errors.ConflictError(f"{new} is an active member", hint="choose another name")
+        raise errors.ConflictError(f"{new} is an active host", hint="choose another name")
     if roster.ledger.find_revocation_blocking_host_name(new) is not None:
         raise errors.ConflictError(
             f"the name {new} was revoked", hint=f"to free it: certmesh member reinstate {new}"

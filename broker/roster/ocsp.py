@@ -62,7 +62,7 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
         yield Problem(
             ProblemCode.OCSP_RECOVERING,
             f"OCSP answers tryLater for valid certificates, because {silent[0]} may know of a lost "
-            f"revocation; start that node, or if it is gone: certmesh member revoke {silent[0]}",
+            f"revocation; start that host, or if it is gone: certmesh member revoke {silent[0]}",
             silent[0],
         )
     elif not roster.ledger.is_shared and _find_doubt(roster, caller) == "isolated":
@@ -70,7 +70,7 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
         yield Problem(
             ProblemCode.OCSP_ISOLATED,
             "OCSP answers tryLater for valid certificates, because another key holder may be the "
-            f"primary too; start that node, or if it is gone: certmesh {command}",
+            f"primary too; start that host, or if it is gone: certmesh {command}",
         )
 
 

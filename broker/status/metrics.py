@@ -85,7 +85,7 @@ Even with the longest names, the reply fits in one message.
 
 
 GUESTS_MAX = 100
-"""Maximum number of guests with a per-guest series."""
+"""Maximum number of entries with a per-guest series."""
 
 
 def make_metric_sample(metric: Metric, value: float, *labels: str) -> MetricSample:

@@ -323,7 +323,7 @@ class ACMEEndpointsView(Reply, frozen=True, tag="acme-door-view"):
 
 @endpoint(
     "POST /v1/guests/{name}/invitation",
-    "Get the EAB credentials for a guest's ACME client, creating the guest if needed.",
+    "Get the EAB credentials for a device's ACME client, adding the device if needed.",
     scope="invite",
     schema="GuestInvitationBody",
     path={"name": "label"},

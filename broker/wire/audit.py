@@ -57,7 +57,7 @@ class AuditView(Reply, frozen=True, tag="audit-view"):
 
 @endpoint(
     "GET /v1/audit/verify",
-    "Verify the hash chain and compare it with the heads that members recorded.",
+    "Verify the hash chain and compare it with the heads that hosts recorded.",
     scope="audit",
     timeout_ms=VERIFY_TIMEOUT_MS,
 )

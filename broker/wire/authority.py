@@ -125,7 +125,7 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     root_key_sharing: RootKeySharing = ""
 
 
-@endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this node.", scope="read")
+@endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this host.", scope="read")
 @endpoint(
     "GET /v1/ca/slots",
     "Get the CA's details, including its key slots (unlock methods).",

@@ -89,7 +89,7 @@ class InviteRevocation(Reply, frozen=True, tag="invite-revocation"):
 
 @endpoint(
     "POST /v1/invites/{id}/revoke-members",
-    "Revoke a reusable invite and the members that it enrolled.",
+    "Revoke a reusable invite and the hosts that it enrolled.",
     scope="admin",
     path={"id": "invite_id"},
 )

@@ -70,7 +70,7 @@ class RecordDrillResult(APIRequest[Ack], frozen=True, tag="note-drill"):
 
 
 @endpoint(
-    "GET /v1/standbys", "Get the failover order and this node's position in it.", scope="read"
+    "GET /v1/standbys", "Get the failover order and this host's position in it.", scope="read"
 )
 class ListStandbys(APIRequest["StandbyListView"], frozen=True, tag="list-standbys"):
     """List the standbys. Any key holder can answer, but the primary has the most information."""
@@ -130,7 +130,7 @@ class RemoveStandby(APIRequest[Ack], frozen=True, tag="remove-standby"):
 
 @endpoint(
     "POST /v1/standby/promote",
-    "Promote this node to primary, or confirm a caretaker. Supports dry_run.",
+    "Promote this host to primary, or confirm a caretaker. Supports dry_run.",
     scope="admin",
     schema="PromoteBody",
     timeout_ms=ROLE_CHANGE_TIMEOUT_MS,

@@ -117,7 +117,7 @@ class ReportProbeResults(Request, frozen=True, tag="report-sightings"):
     hints: tuple[DiscoveredMDNSService, ...] = ()
 
 
-@endpoint("GET /v1/peers", "List known and discovered nodes.", scope="read")
+@endpoint("GET /v1/peers", "List known and discovered hosts.", scope="read")
 class ListPeers(APIRequest["PeersView"], frozen=True, tag="list-peers"):
     """List the latest probe results and discovered services."""
 

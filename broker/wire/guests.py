@@ -99,7 +99,7 @@ class GuestsView(Reply, frozen=True, tag="guests-view"):
 
 @endpoint(
     "GET /v1/guests/{name}",
-    "Get a guest and its certificates.",
+    "Get a device or service, and its certificates.",
     scope="read",
     path={"name": "label"},
 )
@@ -154,14 +154,14 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
 
 @endpoint(
     "POST /v1/guests/{name}/certificate",
-    "Issue a certificate from a CSR, creating the guest if needed.",
+    "Issue a certificate from a CSR, adding the device if needed.",
     scope="invite",
     schema="GuestBody",
     path={"name": "label"},
     body_types={"way": Literal["csr", "made"]},
 )
 class IssueGuestCertificate(APIRequest["GuestCertificateIssued"], frozen=True, tag="certify-guest"):
-    """Issue a certificate for a guest's CSR, creating the guest if it does not exist.
+    """Issue a certificate for a guest's CSR, adding the device if it does not exist.
 
     `names` and `use` configure a new guest and must match for an existing one. `way` is `csr` if
     the device generated the key, or `made` if the CLI did. With `own_guests_only`, the request may
@@ -211,7 +211,7 @@ class GuestCertificateChain(Reply, frozen=True, tag="guest-chain"):
 
 @endpoint(
     "POST /v1/guests/{name}/names",
-    "Add or remove names that a guest may use.",
+    "Add or remove names that a device or service may use.",
     scope="admin",
     schema="GuestNamesBody",
     path={"name": "label"},
@@ -233,7 +233,7 @@ class ChangeGuestNames(APIRequest[GuestView], frozen=True, tag="change-guest"):
 
 @endpoint(
     "POST /v1/guests/{name}/probes",
-    "Add or remove ports at which the CA checks a guest's certificate.",
+    "Add or remove ports at which the CA checks a device's certificate.",
     scope="admin",
     schema="GuestProbesBody",
     path={"name": "label"},
@@ -252,7 +252,7 @@ class ChangeGuestProbes(APIRequest[GuestView], frozen=True, tag="change-guest-pr
 
 @endpoint(
     "POST /v1/guests/{name}/probes/check",
-    "Start checking a guest's ports. Poll the guest until none is pending.",
+    "Start checking a device's ports. Poll the device until none is pending.",
     scope="admin",
     path={"name": "label"},
 )
@@ -264,7 +264,7 @@ class CheckGuestProbes(APIRequest[GuestView], frozen=True, tag="check-guest-prob
 
 @endpoint(
     "POST /v1/guests/{name}/revoke",
-    "Revoke a guest and all its certificates, or one certificate or ACME account.",
+    "Revoke a device or service and all its certificates, or one certificate or ACME account.",
     scope="admin",
     schema="GuestRevokeBody",
     path={"name": "label"},
@@ -287,7 +287,7 @@ class RevokeGuest(APIRequest[Ack], frozen=True, tag="revoke-guest"):
 
 @endpoint(
     "POST /v1/guests/{name}/grant",
-    "Authorize a member to obtain a certificate for one of its services.",
+    "Authorize a host to obtain a certificate for one of its services.",
     scope="admin",
     schema="GrantBody",
     path={"name": "label"},

@@ -49,13 +49,13 @@ class Metric(Enum):
         ("Versions of certmesh and its dependencies."),
         ("version", "python", "openssl", "wire"),
     )
-    NODE_INFO = "info", "Name and role of this node.", ("node", "role")
-    TERM = "gauge", "Highest term that this node has seen."
-    IS_PRIMARY = "gauge", "1 if this node is the active primary."
-    CA_UNLOCKED = "gauge", "1 if the CA key is unlocked; absent on nodes without the key."
+    NODE_INFO = "info", "Name and role of this host.", ("node", "role")
+    TERM = "gauge", "Highest term that this host has seen."
+    IS_PRIMARY = "gauge", "1 if this host is the active primary."
+    CA_UNLOCKED = "gauge", "1 if the CA key is unlocked; absent on hosts without the key."
     CA_NOT_AFTER_TIMESTAMP_SECONDS = (
         "gauge",
-        "Expiry of the CA's `root` or `issuer` certificate; absent on nodes without the key.",
+        "Expiry of the CA's `root` or `issuer` certificate; absent on hosts without the key.",
         ("kind",),
     )
     CERTIFICATE_NOT_AFTER_TIMESTAMP_SECONDS = (
@@ -80,7 +80,7 @@ class Metric(Enum):
     )
     RENEWALS_TOTAL = (
         "counter",
-        "Renewal attempts by this node: `ok`, `failed`, or temporarily `refused`.",
+        "Renewal attempts by this host: `ok`, `failed`, or temporarily `refused`.",
         ("result",),
     )
     RENEWAL_LAST_SUCCESS_TIMESTAMP_SECONDS = (
@@ -94,13 +94,13 @@ class Metric(Enum):
         (),
         TASK_BUCKETS_S,
     )
-    ISSUED_TOTAL = "counter", "Certificates issued by this node as the primary."
+    ISSUED_TOTAL = "counter", "Certificates issued by this host as the primary."
     REVOKED_TOTAL = (
         "counter",
-        "Members removed by this primary: `revoked`, `left`, `rejoined` or `merged`.",
+        "Hosts removed by this primary: `revoked`, `left`, `rejoined` or `merged`.",
         ("reason",),
     )
-    HOOK_RUNS_TOTAL = "counter", "Hook runs on this node, including retries.", ("hook", "result")
+    HOOK_RUNS_TOTAL = "counter", "Hook runs on this host, including retries.", ("hook", "result")
     HOOK_DURATION_SECONDS = "histogram", "Duration of hook runs.", ("hook",), TASK_BUCKETS_S
     JOINS_TOTAL = (
         "counter",
@@ -115,20 +115,20 @@ class Metric(Enum):
     )
     MEMBERS = (
         "gauge",
-        "Members by state, as seen by the primary: `up`, `away`, `new`, `expired` or `revoked`.",
+        "Hosts by state, as seen by the primary: `up`, `away`, `new`, `expired` or `revoked`.",
         ("role", "state"),
     )
     MEMBERS_OMITTED = (
         "gauge",
-        "Active members without per-host series: they expire last or have no certificate yet.",
+        "Active hosts without per-host series: they expire last or have no certificate yet.",
     )
     GUESTS = (
         "gauge",
-        ("Number of guests: devices and clients that have certificates but run no node."),
+        "Number of devices and services.",
     )
     GUEST_NOT_AFTER_TIMESTAMP_SECONDS = (
         "gauge",
-        "Earliest expiry of a guest's certificates in use, for the guests that expire first.",
+        "Earliest expiry of the certificates in use, for the first devices and services to expire.",
         ("guest",),
     )
     SSH_NOT_AFTER_TIMESTAMP_SECONDS = (
@@ -138,7 +138,7 @@ class Metric(Enum):
     )
     GUEST_NOT_BEFORE_TIMESTAMP_SECONDS = (
         "gauge",
-        "Start of validity of the guest certificate whose expiry is reported.",
+        "Start of validity of the device or service certificate whose expiry is reported.",
         ("guest",),
     )
     SSH_NOT_BEFORE_TIMESTAMP_SECONDS = (
@@ -152,59 +152,59 @@ class Metric(Enum):
     )
     CRL_NEXT_UPDATE_TIMESTAMP_SECONDS = (
         "gauge",
-        "Expiry of the first of this node's CRLs to expire.",
+        "Expiry of the first of this host's CRLs to expire.",
     )
-    SSH_HOSTS_FAILING = "gauge", "Members on which SSH needs attention. Absent until SSH is used."
+    SSH_HOSTS_FAILING = "gauge", "Hosts on which SSH needs attention. Absent until SSH is used."
     DEPLOYMENTS_FAILING = (
         "gauge",
-        "Deployments that need attention: in the mesh on the primary, otherwise on this node.",
+        "Certificates that need attention: in the mesh on the primary, otherwise on this host.",
     )
     DEPLOYMENT_FAILING = (
         "gauge",
-        "1 for each host, service or SSH deployment that needs attention; absent otherwise.",
+        "1 for each host, service or SSH certificate that needs attention; absent otherwise.",
         ("host", "kind", "name", "state", "step"),
     )
     DEPLOYMENT_NOT_AFTER_TIMESTAMP_SECONDS = (
         "gauge",
-        "Expiry of the deployed certificate, for this node's deployments and the failing ones.",
+        "Expiry of the deployed certificate, for those on this host and the failing ones.",
         ("host", "kind", "name"),
     )
-    PROBLEMS = "gauge", "Problems that `certmesh status` reports on this node.", ("severity",)
+    PROBLEMS = "gauge", "Problems that `certmesh status` reports on this host.", ("severity",)
     PROBLEM_SINCE_TIMESTAMP_SECONDS = (
         "gauge",
         "Start of each listed problem. `origin` is set if another key holder has it.",
         ("code", "subject", "severity", "origin"),
     )
-    MEMBER_LAST_SEEN_TIMESTAMP_SECONDS = "gauge", "Time of a member's last heartbeat.", ("host",)
+    MEMBER_LAST_SEEN_TIMESTAMP_SECONDS = "gauge", "Time of a host's last heartbeat.", ("host",)
     MEMBER_CLOCK_SKEW_SECONDS = (
         "gauge",
-        "How far a member's clock was ahead of the primary's at its last heartbeat.",
+        "How far a host's clock was ahead of the primary's at its last heartbeat.",
         ("host",),
     )
     REPLICA_LAG_EVENTS = "gauge", "Journal rows that a standby is behind.", ("standby",)
     STANDBY_REACHABLE = (
         "gauge",
-        "1 if a standby is reachable, 0 if the primary or the members cannot reach it.",
+        "1 if a standby is reachable, 0 if the primary or the hosts cannot reach it.",
         ("standby",),
     )
-    BUNDLE_SEQUENCE = "gauge", "Journal sequence number of this node's latest trust bundle."
+    BUNDLE_SEQUENCE = "gauge", "Journal sequence number of this host's latest trust bundle."
     BUNDLE_AGE_SECONDS = "gauge", "Time since the trust bundle was last changed and signed."
     REVOCATION_ENFORCING_MEMBERS = (
         "gauge",
-        "Online members that have the latest trust bundle, and so enforce every revocation.",
+        "Online hosts that have the latest trust bundle, and so enforce every revocation.",
     )
-    FAILOVERS_TOTAL = "counter", "Promotions of this node to primary, by cause.", ("cause",)
+    FAILOVERS_TOTAL = "counter", "Promotions of this host to primary, by cause.", ("cause",)
     FAILOVER_LAST_DURATION_SECONDS = (
         "gauge",
-        "Time from the last contact with the previous primary to this node's latest promotion.",
+        "Time from the last contact with the previous primary to this host's latest promotion.",
     )
     SURVIVES_UNTIL_TIMESTAMP_SECONDS = (
         "gauge",
-        "Time until which all members keep working without a CA; on a non-primary, only this node.",
+        "Time until which all hosts keep working without a CA; on a non-primary, only this host.",
     )
     WORKER_UP = (
         "gauge",
-        "1 if a process of this node is sending its heartbeats on time.",
+        "1 if a process of this host is sending its heartbeats on time.",
         ("worker",),
     )
     WORKER_RESTARTS_TOTAL = (
@@ -251,16 +251,16 @@ class Metric(Enum):
         "Failed TLS handshakes, by the reason that the TLS library reported.",
         ("listener", "reason"),
     )
-    AUDIT_EVENTS_TOTAL = "counter", "Audit log entries on this node."
+    AUDIT_EVENTS_TOTAL = "counter", "Audit log entries on this host."
     AUDIT_CHAIN_OK = (
         "gauge",
-        "0 if a member's recorded head contradicts the journal or the last check found a bad row.",
+        "0 if a host's recorded head contradicts the journal or the last check found a bad row.",
     )
     STORAGE_OK = (
         "gauge",
-        ("0 if this node cannot write, because its disk is full or its database is down."),
+        ("0 if this host cannot write, because its disk is full or its database is down."),
     )
-    BACKUP_LAST_SUCCESS_TIMESTAMP_SECONDS = "gauge", "Time of this node's last successful backup."
+    BACKUP_LAST_SUCCESS_TIMESTAMP_SECONDS = "gauge", "Time of this host's last successful backup."
 
 
 class MetricSample(Body, frozen=True):

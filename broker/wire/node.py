@@ -98,7 +98,7 @@ class NodeView(Reply, frozen=True, tag="node-view"):
     """The fraction of its lifetime after which a certificate is due."""
 
 
-@endpoint("GET /v1/node", "Get this node's role, term and journal position.", scope="read")
+@endpoint("GET /v1/node", "Get this host's role, term and journal position.", scope="read")
 class GetNode(APIRequest[NodeView], frozen=True, tag="get-node"):
     """Get this node's role and state."""
 
@@ -166,7 +166,7 @@ class WorkersView(Reply, frozen=True, tag="workers-view"):
     restarts: tuple[PendingProcessRestart, ...] = ()
 
 
-@endpoint("GET /v1/workers", "List this node's processes.", scope="read")
+@endpoint("GET /v1/workers", "List this host's processes.", scope="read")
 class ListWorkers(APIRequest[WorkersView], frozen=True, tag="list-workers"):
     """List this node's processes."""
 

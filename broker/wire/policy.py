@@ -120,7 +120,7 @@ class PolicyViolationEntry(Body, frozen=True):
 
 @endpoint(
     "GET /v1/ca/policy",
-    "Get the policy and the members that no longer satisfy it.",
+    "Get the policy and the hosts that no longer satisfy it.",
     scope="admin",
     timeout_ms=SCAN_TIMEOUT_MS,
 )

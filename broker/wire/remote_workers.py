@@ -28,7 +28,7 @@ class RegisterRemoteWorkerKeyBody(Body, frozen=True):
 
 @endpoint(
     "POST /v1/remote-workers",
-    "Authorize a member's renewal workers, replacing its grant. Supports dry_run.",
+    "Authorize a host's renewal workers, replacing its grant. Supports dry_run.",
     scope="admin",
     schema="EnrollWorkerBody",
 )

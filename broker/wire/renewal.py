@@ -177,7 +177,7 @@ class HookTestReply(Reply, frozen=True, tag="hook-trial-answer"):
     timed_out: bool
 
 
-@endpoint("POST /v1/certificate/renew", "Renew this node's certificate now.", scope="admin")
+@endpoint("POST /v1/certificate/renew", "Renew this host's certificate now.", scope="admin")
 class ForceRenewal(APIRequest[Ack], frozen=True, tag="force-renewal"):
     """Renew this node's certificate now, even if it is not due."""
 

@@ -76,7 +76,7 @@ class ReportSites(Request, frozen=True, tag="report-sites"):
 
 @endpoint(
     "GET /v1/checks",
-    "List the nodes that run the revocation check, with the CRL that each one uses.",
+    "List the hosts that run the revocation check, with the CRL that each one uses.",
     scope="read",
 )
 class ListCheckingNodes(APIRequest["CheckingNodesView"], frozen=True, tag="list-checking-nodes"):

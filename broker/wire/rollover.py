@@ -48,7 +48,7 @@ class StartRollover(RedactedRepr, APIRequest["RolloverView"], frozen=True, tag="
 
 @endpoint(
     "GET /v1/ca/rollover",
-    "Get the progress of the CA rollover and the nodes that block it.",
+    "Get the progress of the CA rollover and the hosts that block it.",
     scope="uid",
     timeout_ms=STEP_TIMEOUT_MS,
 )

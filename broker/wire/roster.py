@@ -54,7 +54,7 @@ class MembersView(Reply, frozen=True, tag="members-view"):
     next_after: ids.Text = ""
 
 
-@endpoint("GET /v1/members/{host}", "Get a member and its certificates.", scope="read")
+@endpoint("GET /v1/members/{host}", "Get a host and its certificates.", scope="read")
 class GetMember(APIRequest["MemberView"], frozen=True, tag="get-member"):
     """Get one member by host name."""
 
@@ -87,7 +87,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
 
 @endpoint(
     "POST /v1/members/{host}/revoke",
-    "Revoke a member permanently. Supports dry_run.",
+    "Revoke a host permanently. Supports dry_run.",
     scope="admin",
     schema="RevokeBody",
 )
@@ -129,7 +129,7 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
 
 @endpoint(
     "GET /v1/members/{host}/reach",
-    "List the nodes that do and do not yet enforce a member's revocation.",
+    "List the hosts that do and do not yet enforce a host's revocation.",
     scope="read",
 )
 class GetRevocationPropagation(APIRequest[RevocationAnswer], frozen=True, tag="get-reach"):
@@ -140,7 +140,7 @@ class GetRevocationPropagation(APIRequest[RevocationAnswer], frozen=True, tag="g
 
 @endpoint(
     "POST /v1/members/{host}/reinstate",
-    "Release the name of a revoked member for reuse.",
+    "Release the name of a revoked host for reuse.",
     scope="admin",
 )
 class ReinstateMember(APIRequest[Ack], frozen=True, tag="reinstate-member"):
@@ -152,7 +152,7 @@ class ReinstateMember(APIRequest[Ack], frozen=True, tag="reinstate-member"):
 
 @endpoint(
     "POST /v1/members/{host}/rename",
-    "Rename a member. Supports dry_run.",
+    "Rename a host. Supports dry_run.",
     scope="admin",
     schema="RenameBody",
 )
@@ -167,7 +167,7 @@ class RenameMember(APIRequest[MemberView], frozen=True, tag="rename-member"):
 
 @endpoint(
     "POST /v1/members/{host}/names",
-    "Add or remove SANs in a member's certificate.",
+    "Add or remove SANs in a host's certificate.",
     scope="admin",
     schema="NamesBody",
 )
@@ -181,7 +181,7 @@ class ChangeMemberSANs(APIRequest[MemberView], frozen=True, tag="change-names"):
     dry_run: bool = False
 
 
-@endpoint("POST /v1/members/{host}/renew", "Make a member's certificate due now.", scope="admin")
+@endpoint("POST /v1/members/{host}/renew", "Make a host's certificate due now.", scope="admin")
 class RequestMemberRenewal(APIRequest[MemberView], frozen=True, tag="request-member-renewal"):
     """Make a member's certificate due now. The member is renewed as soon as it can be reached."""
 

@@ -88,14 +88,14 @@ class SharedSettingsView(Reply, frozen=True, tag="shared-settings-view"):
     overrides: dict[str, tuple[Host, ...]] = field(default_factory=dict)
 
 
-@endpoint("GET /v1/settings", "Get the state of the shared settings on this node.", scope="read")
+@endpoint("GET /v1/settings", "Get the state of the shared settings on this host.", scope="read")
 class GetSharedSettings(APIRequest[SharedSettingsView], frozen=True, tag="get-shared-settings"):
     """Get the state of the shared settings on this node."""
 
 
 @endpoint(
     "POST /v1/settings/reload",
-    "Make this node's broker reread the settings that can be shared.",
+    "Make this host's broker reread the settings that can be shared.",
     scope="uid",
     idempotent=False,
 )

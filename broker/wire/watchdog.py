@@ -108,7 +108,7 @@ class OverdueProcessesView(Reply, frozen=True, tag="overdue-view"):
 
 @endpoint(
     "POST /v1/workers/{name}/restart",
-    "Restart one of this node's processes.",
+    "Restart one of this host's processes.",
     scope="admin",
     path={"name": "process"},
 )

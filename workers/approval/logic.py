@@ -23,7 +23,7 @@ def sanitize_text(text: str, limit: int = 200) -> str:
 def describe_join_request(item: RequestApproval) -> str:
     """Describe the request of a joining host, an ACME client or a service for the operator."""
     if item.method == SERVICE_METHOD:
-        title = "A member requests names for a service:"
+        title = "A host requests names for a service:"
         # One row for each name, because the operator must see all that an approval grants.
         rows = [("service", item.host), ("member", item.source), *(("name", n) for n in item.sans)]
     else:

@@ -98,7 +98,7 @@ class LocalNodeAPIHandler:
         name = request.get_typed_body(wire.RunHookTestBody).hook
         match = next((hook for hook in load_hooks(self._paths).hooks if hook.name == name), None)
         if match is None:
-            raise NotFoundError(f"this node has no hook named {name}", hint="certmesh hook list")
+            raise NotFoundError(f"this host has no hook named {name}", hint="certmesh hook list")
         return match
 
     async def list_hook_runs(self, request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:

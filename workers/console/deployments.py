@@ -4,7 +4,7 @@ from broker.wire.deployments import DeploymentsView, ListDeployments
 from workers.shared.httpserver import routes
 
 DEPLOYMENTS_QUERY = (
-    routes.StrQueryParameter(name="host", summary="Only the deployments of this host."),
+    routes.StrQueryParameter(name="host", summary="Only the certificates on this host."),
     routes.IntQueryParameter(
         name="limit", summary="Maximum number of hosts, up to 64.", default=50
     ),

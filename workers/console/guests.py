@@ -3,10 +3,10 @@
 from broker.wire import guests as wire
 from workers.shared.httpserver.routes import IntQueryParameter, Route, StrQueryParameter
 
-LIMIT = IntQueryParameter(name="limit", summary="Maximum number of guests.", default=200)
+LIMIT = IntQueryParameter(name="limit", summary="Maximum number of entries.", default=200)
 AFTER = StrQueryParameter(name="after", summary="The `next_after` value of the previous page.")
 REVOKED = StrQueryParameter(
-    name="revoked", summary="List revoked instead of active guests.", choices=("true", "false")
+    name="revoked", summary="List revoked instead of active entries.", choices=("true", "false")
 )
 
 
@@ -14,7 +14,7 @@ GUEST_ROUTES = (
     Route(
         method="GET",
         path="/v1/guests",
-        summary="List guests (certificate holders that run no node) by name.",
+        summary="List devices and services by name.",
         build_request=lambda request: wire.ListGuests(
             after=request.query.get("after", ""),
             limit=request.get_int_query_parameter("limit"),

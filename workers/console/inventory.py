@@ -11,9 +11,9 @@ CERTIFICATES_QUERY = (
         summary="Only certificates in this state. By default, all that have not expired.",
         choices=tuple(filter(None, get_args(wire.CertificateStateFilter))),
     ),
-    routes.StrQueryParameter(name="kind", summary="Only certificates of this kind of holder."),
+    routes.StrQueryParameter(name="kind", summary="Only certificates of this kind."),
     routes.StrQueryParameter(
-        name="holder", summary="Only certificates of the holder with this name."
+        name="holder", summary="Only certificates of this host, service, device or person."
     ),
     routes.IntQueryParameter(name="limit", summary="Maximum number of certificates.", default=200),
     routes.StrQueryParameter(name="after", summary="The `next_after` value of the previous page."),
@@ -34,7 +34,7 @@ INVENTORY_ROUTES = (
     routes.Route(
         method="GET",
         path="/v1/certificates",
-        summary="List the certificates of all holders, earliest expiry first.",
+        summary="List all certificates, earliest expiry first.",
         build_request=build_list_certificates_request,
         reply=wire.CertificatesView,
         scope="read",

@@ -60,7 +60,7 @@ def build_invite_with_secret(view: InviteView, secret: str) -> console_api.Invit
     """
     if view.primary is not None and not view.primary.addresses:
         raise UnavailableError(
-            "this node has no address that other machines can reach", hint="certmesh doctor"
+            "this host has no address that other machines can reach", hint="certmesh doctor"
         )
     if view.primary is None or not view.pin:
         raise UnavailableError(

@@ -4,7 +4,7 @@ from broker.wire import roster as wire
 from workers.shared.httpserver import routes
 
 LIMIT_MEMBERS = routes.IntQueryParameter(
-    name="limit", summary="Maximum number of members.", default=500
+    name="limit", summary="Maximum number of hosts.", default=500
 )
 MEMBERS_QUERY = (
     routes.StrQueryParameter(
@@ -12,15 +12,15 @@ MEMBERS_QUERY = (
     ),
     routes.StrQueryParameter(
         name="order",
-        summary="Sort by name, or sort active members by the expiry of the served certificate.",
+        summary="Sort by name, or sort active hosts by the expiry of the served certificate.",
         choices=("host", "expiry"),
     ),
     routes.IntQueryParameter(
         name="expiring_s",
-        summary="Only members whose certificate expires within this many seconds.",
+        summary="Only hosts whose certificate expires within this many seconds.",
     ),
     routes.StrQueryParameter(
-        name="state", summary="Only members with this state or delivery status."
+        name="state", summary="Only hosts with this state or delivery status."
     ),
 )
 
@@ -40,7 +40,7 @@ ROSTER_ROUTES = (
     routes.Route(
         method="GET",
         path="/v1/members",
-        summary="List members, paginated with ?after and ?limit.",
+        summary="List hosts, paginated with ?after and ?limit.",
         build_request=build_list_members_request,
         reply=wire.MembersView,
         scope="read",

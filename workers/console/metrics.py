@@ -75,7 +75,7 @@ class MetricsHandler:
             Route(
                 method="GET",
                 path="/metrics",
-                summary="Get this node's metrics in the Prometheus text format.",
+                summary="Get this host's metrics in the Prometheus text format.",
                 reply=MetricsView,
                 serve=self._serve_metrics,
                 scope="none",

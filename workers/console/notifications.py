@@ -11,7 +11,7 @@ NOTIFICATION_ROUTES = (
     Route(
         method="GET",
         path="/v1/notices",
-        summary="List this node's notifications and their delivery status, newest first.",
+        summary="List this host's notifications and their delivery status, newest first.",
         build_request=lambda request: ListNotifications(
             limit=request.get_int_query_parameter("limit")
         ),

@@ -60,7 +60,7 @@ DISCOVERY_ROUTES = (
     routes.Route(
         method="GET",
         path="/v1/sd",
-        summary="List members as Prometheus targets, labeled with their certificate expiry.",
+        summary="List hosts as Prometheus targets, labeled with their certificate expiry.",
         reply=PrometheusTargetGroup,
         is_list=True,
         serve=_list_scrape_targets,

@@ -28,7 +28,7 @@ NODE_ROUTES = (
     Route(
         method="GET",
         path="/v1/status",
-        summary="Get the status of the mesh and this node.",
+        summary="Get the status of the mesh and this host.",
         build_request=lambda request: GetStatus(limit=request.get_int_query_parameter("limit")),
         reply=StatusView,
         scope="read",
@@ -84,7 +84,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
         Route(
             method="GET",
             path="/v1/certificate",
-            summary="Get this node's certificate details and file paths.",
+            summary="Get this host's certificate details and file paths.",
             reply=console_api.CertificateView,
             serve=handler.certificate,
             scope="read",
@@ -92,7 +92,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
         Route(
             method="GET",
             path="/v1/hooks",
-            summary="List this node's hooks.",
+            summary="List this host's hooks.",
             reply=console_api.HooksView,
             serve=handler.hooks,
         ),
@@ -100,7 +100,7 @@ def build_local_node_routes(handler: LocalNodeAPIHandler) -> tuple[Route, ...]:
             method="POST",
             path="/v1/hooks/test",
             idempotent=False,
-            summary="Run a hook of this node now, with CERTMESH_DRY_RUN=1.",
+            summary="Run a hook of this host now, with CERTMESH_DRY_RUN=1.",
             body=console_api.RunHookTestBody,
             build_request=handler.build_hook_test_request,
             defer=handler.get_hook_test_timeout_ms,

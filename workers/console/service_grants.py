@@ -40,7 +40,7 @@ def build_release_route(paths: Paths) -> routes.Route:
     return routes.Route(
         method="POST",
         path=wire.RELEASE_PATH,
-        summary="Give up some or all names of one of this node's services.",
+        summary="Give up some or all names of one of this host's services.",
         body=wire.ReleaseServiceBody,
         reply=wire.ServiceReleased,
         serve=release,

@@ -34,7 +34,7 @@ class KeyHolderVerifier:
         )
         if not raw:
             raise CALockedError(
-                "the server has no signed list of CA nodes yet, so no secret was sent",
+                "the server has no signed list of CA hosts yet, so no secret was sent",
                 hint="unlock the CA (on the CA: certmesh ca unlock), then join again",
             )
         self._bundle_server = parse_certificate(leaf, "server certificate")
@@ -60,7 +60,7 @@ class KeyHolderVerifier:
         if key_holders.find_by_certificate(self._body, certificate) is None:
             self._rejected_names.append(key_holders.get_certificate_owner_name(certificate))
             raise ssl.SSLCertVerificationError(
-                "CERTIFICATE_VERIFY_FAILED: the server is not a CA node"
+                "CERTIFICATE_VERIFY_FAILED: the server is not a CA host"
             )
 
     def explain_server_rejection(
@@ -75,7 +75,7 @@ class KeyHolderVerifier:
             "the CA" if primary is None else f"{primary.host} ({', '.join(primary.addresses)})"
         )
         return PeerUnreachableError(
-            f"{', '.join(dict.fromkeys(names))} responded but is not a CA node, "
+            f"{', '.join(dict.fromkeys(names))} responded but is not a CA host, "
             f"so {secret_name} was not "
             f"sent ({error.detail})",
             hint=f"check that {primary_text} is running and reachable from this host, and join "

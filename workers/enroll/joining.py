@@ -78,7 +78,7 @@ class JoinAttempt:
         if load_membership(self._paths) is not None and not request.dry_run:
             self._tickets.remove()
             raise errors.MeshExistsError(
-                "this node already belongs to a mesh", hint="see `certmesh status`"
+                "this host already belongs to a mesh", hint="see `certmesh status`"
             )
         host = _validate_host_name(
             request.host or self._settings.node.name or get_short_host_name()

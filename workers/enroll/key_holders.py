@@ -50,7 +50,7 @@ def verify_trust_bundle(raw: bytes, root: bytes, now: int) -> TrustBundleContent
             raise BundleRejectedError("it names a different root certificate")
     except MeshError as error:
         raise BundleRejectedError(
-            f"cannot verify the signed list of CA nodes: {error.detail}", hint=REJECTED_HINT
+            f"cannot verify the signed list of CA hosts: {error.detail}", hint=REJECTED_HINT
         ) from None
     return body
 

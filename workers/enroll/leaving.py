@@ -35,7 +35,7 @@ class LeaveAttempt:
         """
         membership = load_membership(self._paths)
         if membership is None:
-            raise NoMeshError("this node is not part of a mesh", hint="there is nothing to leave")
+            raise NoMeshError("this host is not part of a mesh", hint="there is nothing to leave")
         message = {"kind": "left", "host": membership.host, "mesh": membership.mesh_name}
         with PeerSession(self._paths, membership, timeout_s=CALL_TIMEOUT_S) as session:
             try:

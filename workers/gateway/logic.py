@@ -34,7 +34,7 @@ def check_peer_certificate_not_expired(peer: AuthenticatedPeer, now: UnixSeconds
     if now > peer.not_after:
         raise errors.NotAMemberError(
             "the client certificate has expired",
-            hint="run `certmesh cert renew` on that node, or join again",
+            hint="run `certmesh cert renew` on that host, or join again",
         )
 
 

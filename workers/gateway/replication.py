@@ -137,7 +137,7 @@ REPLICA_ROUTES = (
     Route(
         method="POST",
         path="/v1/unlock/keep",
-        summary="Store a key holder's share of a slot secret on this node.",
+        summary="Store a key holder's share of a slot secret on this host.",
         body=key_slots.StoreKeyShareBody,
         build_request=_build_store_key_share_request,
         reply=Ack,

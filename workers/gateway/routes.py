@@ -315,7 +315,7 @@ ENROLL_ROUTES = (
     routes.Route(
         method="GET",
         path="/v1/handover",
-        summary="Get the last bundle of a replaced CA, for nodes that missed the rollover.",
+        summary="Get the last bundle of a replaced CA, for hosts that missed the rollover.",
         build_request=lambda _request: roster.GetTrustBundle(handover=True),
         reply=roster.TrustBundleReply,
         render=logic.build_trust_bundle_response,
@@ -379,7 +379,7 @@ MESH_ROUTES = (
     routes.Route(
         method="POST",
         path="/v1/heartbeat",
-        summary="Send a member heartbeat. The reply identifies the primary.",
+        summary="Send a host heartbeat. The reply identifies the primary.",
         body=mesh_api.HeartbeatBody,
         body_bytes=GOSSIP_BODY_BYTES + REPORTS_BYTES_MAX,
         build_request=_build_heartbeat_request,
@@ -431,7 +431,7 @@ MESH_ROUTES = (
     routes.Route(
         method="POST",
         path="/v1/renewal/csr",
-        summary="Request a CSR with a new key from this member. Called by a key holder.",
+        summary="Request a CSR with a new key from this host. Called by a key holder.",
         body=mesh_api.RekeyCSRRequestBody,
         build_request=_build_rekey_request,
         reply=renewal.RekeyCSRReply,
@@ -440,7 +440,7 @@ MESH_ROUTES = (
     routes.Route(
         method="POST",
         path="/v1/renewal/install",
-        summary="Deliver a renewed certificate to this member. Called by a key holder.",
+        summary="Deliver a renewed certificate to this host. Called by a key holder.",
         body=mesh_api.InstallCertificateBody,
         build_request=_build_certificate_install_request,
         reply=renewal.CertificateInstallReply,

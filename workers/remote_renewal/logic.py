@@ -6,10 +6,10 @@ from broker.wire.node import NodeEndpoint, NodeView
 POLL_INTERVAL_MS_MAX = 5_000
 """Upper bound on the time to notice a new grant, a new primary or new work."""
 POLL_INTERVAL_MS_MIN = 250
-LOCAL_PRIMARY = "idle (this node is the primary and uses its local renewal workers)"
+LOCAL_PRIMARY = "idle (this host is the primary and uses its local renewal workers)"
 NO_MESH = "waiting to join a mesh"
 NO_PRIMARY = "waiting to discover the primary"
-PRIMARY_INACTIVE = "the CA node is no longer the active primary; waiting for a new one"
+PRIMARY_INACTIVE = "the CA host is no longer the active primary; waiting for a new one"
 
 OPERATOR_ACTION_CODES = frozenset({ErrorCode.FORBIDDEN, ErrorCode.REVOKED, ErrorCode.NOT_A_MEMBER})
 """Errors that require operator action, so retrying sooner does not help."""

@@ -322,7 +322,7 @@ class CertificateDeployer(msgspec.Struct):
         """
         command = self.hooks.find_hook(name)
         if command is None:
-            raise NotFoundError(f"this node has no hook named {name}", hint="certmesh hook list")
+            raise NotFoundError(f"this host has no hook named {name}", hint="certmesh hook list")
         environment = build_hook_environment(
             self.store, self.store.load_live_certificate(), dry_run=True
         )

@@ -90,7 +90,7 @@ def _fetch_test_certificates(
         else None
     )
     if membership is None or live is None:
-        raise NotAMemberError("this node has no usable certificate yet")
+        raise NotAMemberError("this host has no usable certificate yet")
     key, csr = make_key_and_csr(membership.host)
     with PeerSession(paths, membership, timeout_s=CALL_TIMEOUT_S) as session:
         answer = session.call(

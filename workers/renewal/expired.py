@@ -109,7 +109,7 @@ class ExpiredRenewalClient(msgspec.Struct, frozen=True):
         """
         if live is None:
             raise NotAMemberError(
-                "this node has no usable certificate", hint=REJOIN_HINT.format(host=item.host)
+                "this host has no usable certificate", hint=REJOIN_HINT.format(host=item.host)
             )
         body = sign_renewal_request(live, self.membership.mesh_id, csr)
         errors: list[tuple[str, MeshError]] = []
@@ -211,7 +211,7 @@ def select_error_to_report(errors: list[tuple[str, MeshError]]) -> MeshError:
             return error
     summary = "; ".join(f"{host}: {error.detail}" for host, error in errors)
     return PeerUnreachableError(
-        "peers do not accept this node's certificate, and no primary is reachable to renew it: "
+        "peers do not accept this host's certificate, and no primary is reachable to renew it: "
         + (summary or "no endpoints are known"),
         hint="check that the CA is running; renewal is retried automatically",
     )

@@ -348,7 +348,7 @@ def get_issuer_endpoint(item: work.RenewOwnCertificate) -> NodeEndpoint | None:
     if item.via_broker:
         return None
     if item.primary is None:
-        raise NotPrimaryError("the primary is not known", hint="see `certmesh peers` on this node")
+        raise NotPrimaryError("the primary is not known", hint="see `certmesh peers` on this host")
     return item.primary
 
 

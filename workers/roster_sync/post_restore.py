@@ -55,7 +55,7 @@ class PostRestoreBundleFetchTask:
             if ctx.stopping():
                 break
             answered += self._submit_fetched_bundle_to_broker(ctx, host, answer)
-        state = f"restored: {answered} of {format_count(len(sources), 'member')} responded"
+        state = f"restored: {answered} of {format_count(len(sources), 'host')} responded"
         return IterationResult(next_in_ms=POLL_INTERVAL_MS, state=state)
 
     def _submit_fetched_bundle_to_broker(

@@ -84,7 +84,7 @@ def check_new_ca_constraints_and_keys(ctx: DemoContext) -> str:
     key = str(ctx.init_result.get("totp_key", "")).replace(" ", "")
     ctx.display.print_details(
         f"passphrase: {ctx.passphrase}   (shown only because this is a throwaway mesh)",
-        f"TOTP key for new members: {group_digits(key)}",
+        f"TOTP key for new hosts: {group_digits(key)}",
     )
     uri = str(ctx.init_result.get("totp_uri", ""))
     ctx.display.print_qr_code(_render_qr_code(uri) if uri else "")

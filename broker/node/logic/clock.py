@@ -85,7 +85,7 @@ class ClockJumpDetector:
         self, now: UnixSeconds, now_ms: Millis, peers: PeerClockOffset
     ) -> ClockSkew | None:
         """Return the evidence that this clock is wrong, or None if there is none."""
-        members = f"{peers.members} members" if peers.members > 1 else "one member"
+        members = f"{peers.members} hosts" if peers.members > 1 else "one host"
         direction = "behind" if peers.off_s > 0 else "ahead of"
         description = f"it is {format_duration_floor(abs(peers.off_s))} {direction} {members}"
         if peers.is_local_clock_far_from_peers:

@@ -88,7 +88,7 @@ def describe_promotion_to_primary(previous: str, host: str, cause: str, evidence
     elif cause == "operator":
         text = f"Switchover {change}, requested by an operator."
     elif cause == "silence" and previous == host:
-        text = f"No other node took over, so {host} resumed as the primary: {evidence}."
+        text = f"No other host took over, so {host} resumed as the primary: {evidence}."
     elif cause == "silence":
         text = f"{previous or 'The primary'} stopped responding, so {host} took over: {evidence}."
     elif cause == "lease":

@@ -84,7 +84,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="standby {host} is unreachable; failover to it would fail",
             many="{count} standbys are unreachable; failover to them would fail",
-            impact="If such a standby took over, members could not reach it to renew.",
+            impact="If such a standby took over, hosts could not reach it to renew.",
             hint="certmesh standby list",
         ),
         "redundancy.lost": AlertText(
@@ -113,7 +113,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="{host} is now the primary",
             many="the primary changed {count} times",
-            impact="Certificates stay valid, and members renew with the new primary.",
+            impact="Certificates stay valid, and hosts renew with the new primary.",
             hint="on {host}: certmesh status; a former primary rejoins as a standby when it starts",
         ),
         "approval.pending": AlertText(
@@ -145,7 +145,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "revocation.recovered": AlertText(
             severity="warning",
-            summary="{host} has lost data and recovered its revocations from the members",
+            summary="{host} has lost data and recovered its revocations from other hosts",
             many="the primary has lost data and recovered its revocations {count} times",
             impact="Other changes since the snapshot or backup may be lost.",
             hint="certmesh review list",

@@ -141,7 +141,7 @@ async def _download_certificate(request: HTTPRequest, broker: BrokerRequester) -
 DOWNLOAD_ROUTE = Route(
     method="GET",
     path="/certificates/{serial}/download",
-    summary="Download a guest's certificate and its chain.",
+    summary="Download a device's certificate and its chain.",
     reply=NonJSONReplyPlaceholder,
     serve=_download_certificate,
     scope="read",

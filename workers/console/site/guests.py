@@ -72,7 +72,7 @@ GUESTS = DashboardPageSpec(
     compose=_build_guests_page_context,
     query=(
         StrQueryParameter(name="after", summary="Cursor from the previous page."),
-        StrQueryParameter(name="revoked", summary="`true` lists revoked guests."),
+        StrQueryParameter(name="revoked", summary="`true` lists revoked devices."),
     ),
 )
 GUEST = DashboardPageSpec(

@@ -195,7 +195,7 @@ ISSUE = DashboardPageSpec(
     scope="invite",
     query=(
         StrQueryParameter(name="way", summary="Which form to show.", choices=tuple(WAYS)),
-        StrQueryParameter(name="label", summary="The guest to fill in."),
+        StrQueryParameter(name="label", summary="The device to fill in."),
         StrQueryParameter(name="use", summary="The use to select."),
     ),
 )

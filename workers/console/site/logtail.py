@@ -40,7 +40,7 @@ def read_log_tail(directory: Path, name: str) -> LogTail:
     """Return the end of a process's log, including the rotated file if the current one is short."""
     file = directory / f"{name}.log"
     if file.parent != directory or os.sep in name:
-        return LogTail(name, error="no such log file on this node")
+        return LogTail(name, error="no such log file on this host")
     try:
         newest = _read_last_lines(file)
     except OSError as error:

@@ -68,7 +68,7 @@ def build_process_detail_page_spec(
         name, all_tiles = request.parameters["name"], await _fetch_process_tiles(broker, history)
         tile = next((candidate for candidate in all_tiles if candidate.name == name), None)
         if tile is None:
-            raise NotFoundError(f"this node has no process named {name}", hint="certmesh ps")
+            raise NotFoundError(f"this host has no process named {name}", hint="certmesh ps")
         return {"tile": tile, "log": await asyncio.to_thread(read_log_tail, paths.log, name)}
 
     return DashboardPageSpec(

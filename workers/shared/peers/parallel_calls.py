@@ -148,7 +148,7 @@ class ParallelPeerCaller(Generic[K]):
     def _reload_membership_file(self, paths: Paths) -> Membership:
         membership = load_membership(paths)
         if membership is None:
-            raise NoMeshError("this node belongs to no mesh yet", hint="run `certmesh join`")
+            raise NoMeshError("this host belongs to no mesh yet", hint="run `certmesh join`")
         if membership != self._membership:
             self._discard_sessions()
         self._membership = membership

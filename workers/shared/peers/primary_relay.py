@@ -81,7 +81,7 @@ class PrimaryRelay:
     def _acquire_session(self) -> "PeerSession":
         membership = load_membership(self._paths)
         if membership is None:
-            raise NotPrimaryError("this node is not in a mesh")
+            raise NotPrimaryError("this host is not in a mesh")
         if membership != self._membership:
             self._membership = membership
             while self._idle:

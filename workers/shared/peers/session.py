@@ -179,7 +179,7 @@ class ClientCredentials:
         live = self._store.load_live_certificate()
         if live is None:
             raise NoClientCertificateError(
-                "this node has no usable certificate", hint="run `certmesh status` for details"
+                "this host has no usable certificate", hint="run `certmesh status` for details"
             )
         context = create_pinned_root_tls_context(*self._roots)
         context.load_cert_chain(live.tls_listener_chain_path, live.key)
@@ -318,7 +318,7 @@ def _load_node_certificate(der: bytes) -> x509.Certificate:
     """Raise `ssl.SSLError` for a service's certificate, which may have its host's name."""
     leaf = x509.load_der_x509_certificate(der)
     if not is_node_certificate(leaf):
-        raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: not issued to a node")
+        raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: not issued to a host")
     return leaf
 
 

@@ -34,10 +34,10 @@ DIGITS_MAX = 9
 NOT_MODIFIED = 304
 
 CERTIFICATE_REJECTED = (
-    "the CA did not accept this node's certificate: expired, revoked or from another mesh"
+    "the CA did not accept this host's certificate: expired, revoked or from another mesh"
 )
-CERTIFICATE_REJECTED_HINT = "run `certmesh doctor` on this node"
-IDENTITY_MISMATCH = "answered, but not as the node it should be"
+CERTIFICATE_REJECTED_HINT = "run `certmesh doctor` on this host"
+IDENTITY_MISMATCH = "answered, but not as the host it should be"
 _VALIDITY_ERRORS = (
     (
         "not yet valid",
@@ -251,7 +251,7 @@ def send_to_first_reachable_url(
     raise errors.PeerUnreachableError(
         "; ".join(failures) or "no address is known",
         reason=reason,
-        hint="run `certmesh status` on the other node, and check that its port is reachable",
+        hint="run `certmesh status` on the other host, and check that its port is reachable",
     )
 
 

@@ -43,8 +43,8 @@ RETRY_DELAY_MS = 2_000
 GIVE_UP_MS = 30_000
 """How long to retry a broker request that fails temporarily (broker down, disk full)."""
 
-STILL_INSTALLING = "the member is still installing the certificate and will report the result later"
-SERIAL_MISMATCH = "the member reported a different certificate than the one it was sent"
+STILL_INSTALLING = "the host is still installing the certificate and will report the result later"
+SERIAL_MISMATCH = "the host reported a different certificate than the one it was sent"
 
 
 class RenewalAttempt(msgspec.Struct):

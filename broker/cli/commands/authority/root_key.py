@@ -64,7 +64,7 @@ def opens_with_passphrase(ctx: CLIContext) -> bool:
 @click.option(
     "--backup",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Take the root key from this backup of the node that created the CA.",
+    help="Take the root key from this backup of the host that created the CA.",
 )
 @click.option(
     "--passphrase-file",

@@ -72,7 +72,7 @@ def apply(ctx: CLIContext, steps: Sequence[UndoableStep]) -> None:
         with run_as_root_if_started_as_root():
             apply_steps_or_roll_back(steps, ctx.screen.warn)
     except OSError as error:
-        raise StorageError(f"cannot set up the deployment: {error}; nothing was changed") from None
+        raise StorageError(f"cannot set up the service: {error}; nothing was changed") from None
 
 
 def _plan_with_helper(

@@ -158,7 +158,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
     if not is_krl and not trust.anchors.authorities:
         raise NotFoundError(
             "this mesh has not published its SSH CA keys yet",
-            hint=f"sign a user's key, or on a member: {openssh.ENABLE_HINT}",
+            hint=f"sign a user's key, or on a host: {openssh.ENABLE_HINT}",
         )
     content = {
         "known-hosts": ssh_formats.format_known_hosts(trust.anchors, ports).encode(),

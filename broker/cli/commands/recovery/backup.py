@@ -179,8 +179,8 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
         )
     if options.node_name not in ("", info.host):
         raise ConflictError(
-            f"this is a backup of {info.host}, so the restored node cannot be {options.node_name}",
-            hint="omit --node-name: a node that holds the CA key keeps its name",
+            f"this is a backup of {info.host}, so the restored host cannot be {options.node_name}",
+            hint="omit --node-name: a host that holds the CA key keeps its name",
         )
     if info.services:
         ctx.screen.warn(

@@ -22,7 +22,7 @@ class ScheduleResult(msgspec.Struct, frozen=True):
 @click.command(cls=CommandWithGlobalOptions)
 @click.option("--every", type=DURATION, help="Time between backups, such as 12h.")
 @click.option("--off", is_flag=True, help="Make no scheduled backups.")
-@click.option("--keep", type=click.IntRange(1, 1000), help="Number of backups that a node keeps.")
+@click.option("--keep", type=click.IntRange(1, 1000), help="Number of backups that a host keeps.")
 @shared_settings.local_option
 @pass_session
 def schedule(

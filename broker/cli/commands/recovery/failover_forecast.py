@@ -106,7 +106,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             )
             name = f"standby {standby.host}"
             if standby.state == "ready" and standby.host not in self.report.standbys:
-                detail = f"ready, but missing from this host's roster: {state_text}"
+                detail = f"ready, but missing from the list of hosts here: {state_text}"
                 yield DrillCheckResult(name, "warn", detail, "certmesh standby sync, on this host")
             elif standby.missed_by:
                 hint = f"certmesh doctor, on {standby.missed_by[0]}"

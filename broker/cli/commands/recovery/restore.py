@@ -138,7 +138,7 @@ def _check_root_key(restored: RestoreResult) -> DrillCheckResult:
     if restored.has_root_key:
         return DrillCheckResult("root key", "ok", "in this backup")
     hint = (
-        f"keep a backup of the node that created the CA, or run {root_key.SHARE_COMMAND} and "
+        f"keep a backup of the host that created the CA, or run {root_key.SHARE_COMMAND} and "
         "back up again"
     )
     return DrillCheckResult("root key", "warn", f"not in this backup, and {root_key.NEED}", hint)
