@@ -183,7 +183,7 @@ class ACMEQueries(Store):
 
 
 def _to_account_row(row: tuple[Any, ...]) -> ACMEAccountRow:
-    values = (*row[:7], bool(row[7]), sql_common.decode_string_list_column(row[8]))
+    values: list[Any] = [*row[:7], bool(row[7]), sql_common.decode_string_list_column(row[8])]
     return ACMEAccountRow(*values)
 
 

@@ -380,7 +380,7 @@ class EnrollmentQueries(Store):
 
 def _to_invite_row(row: tuple[Any, ...]) -> InviteRow:
     sans = sql_common.decode_string_list_column(row[2])
-    values = (*row[:2], sans, *row[3:9], bool(row[9]), row[10])
+    values: list[Any] = [*row[:2], sans, *row[3:9], bool(row[9]), row[10]]
     return InviteRow(*values)
 
 
@@ -389,5 +389,6 @@ def _to_approval_row(row: tuple[Any, ...]) -> ApprovalRow:
         sql_common.decode_string_list_column(row[8]),
         sql_common.decode_string_list_column(row[9]),
     )
-    values = (*row[:2], sql_common.decode_string_list_column(row[2]), *row[3:8], *lists, *row[10:])
+    sans = sql_common.decode_string_list_column(row[2])
+    values: list[Any] = [*row[:2], sans, *row[3:8], *lists, *row[10:]]
     return ApprovalRow(*values)

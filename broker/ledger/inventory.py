@@ -250,7 +250,8 @@ class InventoryQueries(Store):
 
 
 def _to_inventory_row(row: tuple[Any, ...]) -> InventoryRow:
-    values = (row[0], HolderKind(row[1]), *row[2:5], decode_string_list_column(row[5]), *row[6:])
+    names = decode_string_list_column(row[5])
+    values: list[Any] = [row[0], HolderKind(row[1]), *row[2:5], names, *row[6:]]
     return InventoryRow(*values)
 
 

@@ -118,5 +118,5 @@ class ReusableInviteQueries(MergeQueries):
 
 def _to_row(row: tuple[Any, ...]) -> ReusableInviteRow:
     networks = sql_common.decode_string_list_column(row[6])
-    values = (*row[:6], networks, bool(row[7]), bool(row[8]))
+    values: list[Any] = [*row[:6], networks, bool(row[7]), bool(row[8])]
     return ReusableInviteRow(*values)

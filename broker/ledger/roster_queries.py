@@ -346,7 +346,7 @@ class RosterQueries(HostNameHistoryQueries):
 
 def _to_member_row(row: tuple[Any, ...]) -> MemberRow:
     lists = (sql_common.decode_string_list_column(row[4]), sql_common.decode_endpoint(row[5]))
-    values = (*row[:4], *lists, *row[6:14], bool(row[14]), *row[15:_MEMBER_WIDTH])
+    values: list[Any] = [*row[:4], *lists, *row[6:14], bool(row[14]), *row[15:_MEMBER_WIDTH]]
     return MemberRow(*values)
 
 
@@ -355,7 +355,7 @@ def _to_member_row_or_none(row: tuple[Any, ...] | None) -> MemberRow | None:
 
 
 def _to_certificate_row(row: tuple[Any, ...]) -> CertificateRow:
-    values = (*row[:8], *_extract_certificate_and_fingerprint(row[8]))
+    values: list[Any] = [*row[:8], *_extract_certificate_and_fingerprint(row[8])]
     return CertificateRow(*values)
 
 

@@ -257,5 +257,5 @@ class MergeQueries(JournalQueries):
 def _to_conflict_review_row(row: tuple[Any, ...]) -> ConflictReviewRow:
     fact = decode_and_unwrap_record(row[7])
     assert isinstance(fact, facts.MergeConflict)
-    values = (*row[:7], fact.kept_side, fact.lost_side)
+    values: list[Any] = [*row[:7], fact.kept_side, fact.lost_side]
     return ConflictReviewRow(*values)

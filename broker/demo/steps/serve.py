@@ -136,7 +136,7 @@ class _ServerNameAdapter(HTTPAdapter):
     @override
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
         """Use the server name for SNI and host name verification in every pool."""
-        hostname_options = {
+        hostname_options: dict[str, Any] = {
             "server_hostname": self._server_name,
             "assert_hostname": self._server_name,
         }
