@@ -30,6 +30,7 @@ from broker.core.logic.lockout import FailedAttemptLimiter
 from broker.core.state import CoreState
 from broker.enrollment.state import EnrollmentState
 from broker.errors import StorageError
+from broker.failover import fencing
 from broker.failover.handover import resign_as_primary
 from broker.failover.post_restore import load_post_restore_state
 from broker.failover.role import restore_election_from_saved_state
@@ -225,6 +226,7 @@ def _load_state_from_previous_run(subsystems: Subsystems) -> None:
     sync_trusted_roots_and_ca(subsystems.authority, boottime_ms())
     try_unlock_ca_without_operator(subsystems.authority, os.environ)
     load_post_restore_state(subsystems.failover)
+    fencing.load(subsystems.node)
 
 
 def _resume_election_role(subsystems: Subsystems) -> None:

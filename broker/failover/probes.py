@@ -9,15 +9,14 @@ import msgspec
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ConflictError, ErrorCode, NotAMemberError
-from broker.failover import address_search, clone_detection, reachability
+from broker.errors import ConflictError, NotAMemberError
+from broker.failover import address_search, clone_detection, fencing, reachability
 from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
 from broker.failover.handover import has_prolonged_write_failure
 from broker.failover.reachability import explain_unreachable_standby as why_shut_off
 from broker.failover.state import FailoverState
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node import peer_auth
-from broker.node.state import NodeState, Rejection
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.units import Millis
 from broker.wire import failover_probes as wire
@@ -127,8 +126,8 @@ def record_probe_results(
     holders = node.get_other_key_holder_endpoints()
     for probe in node.mesh_view.probe_results:
         claim = probe.claim
-        if node.role == "primary" and probe.host in holders:
-            _record_if_peer_says_we_are_revoked(node, probe)
+        if probe.host in holders:
+            fencing.record_probe(failover, batch, probe, caller.now_ms)
         if claim is None or claim.host != probe.host or probe.host not in holders:
             continue
         clone_detection.record_instance_id(failover, claim, probe.address, caller.now_ms)
@@ -138,17 +137,6 @@ def record_probe_results(
         answer = msgspec.structs.replace(observation, is_reply=True)
         feed_peer_message_to_election(failover, batch, answer, probe.gossip, caller.now_ms)
     return Ack()
-
-
-def _record_if_peer_says_we_are_revoked(node: NodeState, probe: wire.PeerProbeResult) -> None:
-    """Record whether a probed key holder rejects this node as revoked.
-
-    A former primary sends no member heartbeats, so it can learn of its revocation only this way.
-    """
-    if probe.refusal == ErrorCode.REVOKED.value:
-        node.mesh_view.rejected_by[probe.host] = Rejection(probe.error, probe.refusal_reason)
-    elif probe.claim is not None:
-        node.mesh_view.rejected_by.pop(probe.host, None)
 
 
 @handler(by=Service.CONSOLE, reads=True)

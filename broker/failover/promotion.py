@@ -5,7 +5,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.phases import Phase
 from broker.errors import CALockedError, ConflictError, NotPrimaryError, WithheldError
-from broker.failover import post_restore
+from broker.failover import fencing, post_restore
 from broker.failover.handover import choose_standby_for_handover, resign_as_primary, start_handover
 from broker.failover.role import apply_election_phase_change, save_election_state_if_changed
 from broker.failover.state import FailoverState
@@ -42,6 +42,8 @@ def promote_this_node(
         )
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return _promote_restored_node(failover, batch, caller, request)
+    if node.fenced_by:
+        return _overrule_fence(failover, batch, caller, request)
     inputs = node.get_election_inputs()
     if node.role == "primary":
         if get_state_code(election.restriction(inputs, caller.now_ms)) == "isolated":
@@ -93,6 +95,28 @@ def step_down(
         cause = f"requested by {request.operator}"
         start_handover(failover, batch, successor, cause, caller.now_ms)
     return StepDownAnswer(successor, failover.ledger.term)
+
+
+def _overrule_fence(
+    failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
+) -> PromotionAnswer:
+    node, reason = failover.node, failover.node.explain_fence()
+    if not request.force:
+        raise WithheldError(
+            f"{node.host} cannot take over: {reason}",
+            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else: "
+            "certmesh standby promote --force",
+        )
+    if request.dry_run:
+        return PromotionAnswer("would", node.term, f"{reason}, which is ignored")
+    fencing.overrule(failover, batch)
+    if node.role == "standby":
+        return promote_this_node(failover, batch, caller, request)
+    assert node.election is not None
+    effects = node.election.tick(node.get_election_inputs(), caller.now_ms)
+    apply_election_effects(failover, batch, effects, caller.now_ms)
+    outcome = "promoted" if node.is_active_primary else "asked"
+    return PromotionAnswer(outcome, node.term, f"{reason}, which is ignored")
 
 
 def _promote_restored_node(

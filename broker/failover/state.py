@@ -184,6 +184,7 @@ class FailoverState(Subsystem):
         address_leads: Unconfirmed addresses of a key holder, by its host and that of their source.
         member_contacts: Inbound heartbeats from plain members.
         unreachable_reports: By key holder, the members that cannot reach it.
+        overruled: The key holders whose rejection of this one an operator has overruled.
         takeover_ms: How long the mesh had no primary before this node took over.
         on_step_down: Callbacks that other subsystems run when this node stops being the primary.
         known_alerts: Callback that returns the alerts already sent to operators.
@@ -210,6 +211,7 @@ class FailoverState(Subsystem):
     unreachable_reports: dict[str, dict[str, UnreachableKeyHolderReport]] = msgspec.field(
         default_factory=dict
     )
+    overruled: set[str] = msgspec.field(default_factory=set)
     takeover_ms: int | None = None
     on_step_down: tuple[Callable[[], None], ...] = ()
     known_alerts: Callable[[], tuple[NotifiedAlert, ...] | None] = _default_known_alerts_callback

@@ -51,6 +51,14 @@ class AlertDelegationToPrimary(NamedTuple):
 
 
 @with_schema_name("MeshView")
+class Fence(msgspec.Struct, frozen=True):
+    """The key holder `host` rejects `member_id` as revoked. A rejoin gives this node another ID."""
+
+    member_id: str = ""
+    host: str = ""
+    rejection: Rejection = Rejection()
+
+
 class MeshStateLearnedFromPeers(msgspec.Struct):
     """What this node has learned about the mesh from other nodes, as opposed to its own journal.
 
@@ -124,6 +132,7 @@ class NodeState(Subsystem):
         followers: The standbys' replication progress, while this node is the primary.
         is_ca_unlocked: Callback that returns whether the CA key is usable here.
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
+        fence: See `broker.failover.fencing`.
         unknown_peers: Hosts with a valid certificate that the roster does not know, each with its
             member ID and the time it was last seen.
         clones: Broker instance IDs seen for each member.
@@ -147,6 +156,7 @@ class NodeState(Subsystem):
     followers: StandbyProgressTracker | None = None
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
+    fence: Fence = Fence()
     unknown_peers: dict[str, tuple[str, UnixSeconds]] = msgspec.field(default_factory=dict)
     clones: CloneDetector = msgspec.field(
         default_factory=lambda: CloneDetector(CLONE_TRACKING_HOSTS_MAX)
@@ -179,6 +189,15 @@ class NodeState(Subsystem):
         """The highest term whose primary this node knows."""
         leader = self.election.leader if self.election else None
         return max(self.mesh_view.term, leader.term if leader else 0)
+
+    @property
+    def fenced_by(self) -> str:
+        is_own = self.membership is not None and self.membership.member_id == self.fence.member_id
+        return self.fence.host if is_own else ""
+
+    def explain_fence(self) -> str:
+        """Return why this node must no longer act as the CA, or ""."""
+        return self.fenced_by and f"{self.fenced_by} reports that {self.host} was revoked"
 
     def set_initial_membership_and_term(self, membership: Membership) -> None:
         """Set the membership and initial term after creating, joining or loading a mesh."""
@@ -255,6 +274,11 @@ class NodeState(Subsystem):
             if not halted:
                 return mesh
         membership = self._require_membership()
+        if self.role == "primary" and self.fenced_by:
+            raise NotPrimaryError(
+                f"{self.explain_fence()}, so it no longer acts as the CA",
+                hint=f"use {self.fenced_by}; to see how to rejoin: certmesh status",
+            )
         if self.role == "primary":
             raise NotPrimaryError(
                 f"{self.host} is waiting to serve: "
@@ -329,7 +353,8 @@ class NodeState(Subsystem):
 
     def get_election_inputs(self) -> ElectionInputs:
         """Return the state that the primary election needs, cached until it changes."""
-        unready, held = self._get_reason_cannot_become_primary(), self.hold_reason()
+        unready = self._get_reason_cannot_become_primary()
+        held = self.hold_reason() or self.explain_fence()
         timers = self.presence.timer_ids
         key = (self.ledger.head.hash, self.mesh_view.bundle_bytes, timers, unready, held)
         return self._election_inputs.get(key, lambda: self._read_election_inputs(unready, held))
@@ -368,10 +393,11 @@ class NodeState(Subsystem):
 
     def get_membership_rejection(self) -> Rejection:
         rejections, leader = self.mesh_view.rejected_by, self.get_remote_primary_endpoint()
+        remembered = self.fence.rejection if self.fenced_by else Rejection()
         return (
-            rejections.get(leader.host, Rejection())
+            rejections.get(leader.host, remembered)
             if leader is not None
-            else next(iter(rejections.values()), Rejection())
+            else next(iter(rejections.values()), remembered)
         )
 
     def get_remote_primary_endpoint(self) -> NodeEndpoint | None:

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.errors import RevokedError
+from broker.errors import NotPrimaryError, RevokedError, WithheldError
 from broker.node.state import Rejection
 from broker.wire.base import Ack
-from broker.wire.failover import RemoveStandby
+from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import (
@@ -52,7 +52,7 @@ def test_first_status_warning_of_revoked_node_explains_how_to_rejoin(mesh: InPro
     view = get_node_status(mesh["cedar"])
     assert "another host called cedar was enrolled before it, on birch" in view.node.put_out
     assert view.node.put_out_reason == "member.name_taken"
-    assert view.warnings[0].startswith("this node was removed from the mesh")
+    assert view.warnings[0].startswith("this host was removed from the mesh")
     assert "on the primary, run certmesh invite create cedar-2," in view.warnings[0]
     assert "certmesh join --again --node-name cedar-2 INVITE" in view.warnings[0]
     assert get_node_status(mesh["atlas"]).node.put_out == ""
@@ -104,6 +104,34 @@ def test_returning_former_primary_learns_it_was_revoked(
     mesh.run(20_000)
     assert get_node_status(atlas).node.put_out == "atlas was revoked"
     assert get_node_status(mesh["birch"]).node.put_out == ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("host", ["atlas", "birch"])
+def test_revoked_key_holder_acts_as_the_ca_only_if_forced(mesh: InProcessMesh, host: str) -> None:
+    if host == "atlas":
+        stop_primary_and_await_failover(mesh)
+    mesh[host].down = True
+    primary = mesh.primary()
+    primary.ask(Service.CONSOLE, RemoveStandby(host, "ann"), Ack)
+    revoke_member_and_propagate(mesh, host, "replaced")
+    mesh[host].down = False
+    mesh.run(40_000)
+    assert not mesh.is_active_primary(mesh[host])
+
+    primary.down = True
+    mesh[host].restart()
+    mesh.run(40_000)
+    assert get_node_status(mesh[host]).node.put_out
+    with pytest.raises(NotPrimaryError):
+        mesh[host].ask(Service.CONSOLE, RevokeMember("cedar", "", "ann"), RevocationAnswer)
+    with pytest.raises(WithheldError):
+        mesh[host].ask(Service.CONSOLE, PromoteNode(), PromotionAnswer)
+
+    primary.down = False
+    mesh[host].ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    mesh.run(20_000)
+    assert mesh.is_active_primary(mesh[host])
 
 
 def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProcessMesh) -> None:

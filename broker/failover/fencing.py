@@ -1,0 +1,63 @@
+"""Keep a revoked key holder from acting as the CA.
+
+Such a host still has the CA key, and its journal does not have its own revocation. Services and
+SSH servers would accept whatever it signed. It therefore stops at another key holder's word, and
+remembers that across restarts.
+"""
+
+from functools import partial
+
+import msgspec
+
+from broker.core.batch import Batch
+from broker.errors import ErrorCode
+from broker.failover.state import FailoverState
+from broker.failover.takeover import apply_election_effects
+from broker.node.state import Fence, NodeState, Rejection
+from broker.units import Millis
+from broker.wire.failover_probes import PeerProbeResult
+
+LOCAL_FENCE = "fence"
+
+
+def load(node: NodeState) -> None:
+    if raw := node.ledger.get_local_value(LOCAL_FENCE):
+        node.fence = msgspec.msgpack.decode(raw, type=Fence)
+
+
+def record_probe(
+    failover: FailoverState, batch: Batch, probe: PeerProbeResult, now_ms: Millis
+) -> None:
+    """Record whether another key holder rejects this one as revoked."""
+    node = failover.node
+    if node.election is None or node.membership is None or node.role == "member":
+        return
+    if probe.refusal == ErrorCode.REVOKED.value and probe.host not in failover.overruled:
+        rejection = Rejection(probe.error, probe.refusal_reason)
+        node.mesh_view.rejected_by[probe.host] = rejection
+        fence = Fence(node.membership.member_id, probe.host, rejection)
+        # A restored host is held already, and may resume under a new identity.
+        if node.fenced_by in {"", probe.host} and fence != node.fence and not node.hold_reason():
+            _store(node, batch, fence)
+        if node.election.is_serving_as_primary:
+            effects = node.election.suspend(node.explain_fence(), now_ms)
+            apply_election_effects(failover, batch, effects, now_ms)
+    elif probe.claim is not None:
+        if node.role == "primary":  # a standby learns this from its heartbeats
+            node.mesh_view.rejected_by.pop(probe.host, None)
+        if node.fenced_by == probe.host:
+            _store(node, batch, Fence())
+
+
+def overrule(failover: FailoverState, batch: Batch) -> None:
+    """Ignore the rejections until the next restart, because a stolen standby may have sent them."""
+    node = failover.node
+    failover.overruled.update(node.get_other_key_holder_endpoints())
+    node.mesh_view.rejected_by.clear()
+    _store(node, batch, Fence())
+
+
+def _store(node: NodeState, batch: Batch, fence: Fence) -> None:
+    batch.set_node_local_value(LOCAL_FENCE, msgspec.msgpack.encode(fence))
+    batch.on_rollback.append(partial(setattr, node, "fence", node.fence))
+    node.fence = fence
