@@ -177,7 +177,7 @@ class ForwardingClient:
             return await self._relay.call(
                 primary, wire.FORWARD_PATH, body, wire.ForwardedReply, timeout_ms / 1000
             )
-        except errors.NotFoundError:
+        except (errors.NotFoundError, errors.UnknownKindError):
             raise _NotForwardedError(f"{primary.host} runs an older certmesh release") from None
         except errors.NotPrimaryError as error:
             raise _NotForwardedError(
