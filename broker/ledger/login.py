@@ -32,7 +32,8 @@ REVOCATION_REASON = "coalesce(r.reason, s.reason, k.reason, b.reason, ca.reason,
 _CERTIFICATES = f"""SELECT {REVOKED_AT}, c.at, j.payload
     FROM {CERTIFICATES_WITH_REVOCATIONS} JOIN journal j ON j.sequence = c.sequence"""  # noqa: S608 (constant SQL)
 _UNLISTED = "c.not_after >= ? AND r.serial IS NULL AND s.item IS NULL"
-_BLOCKS = "SELECT label, person_id, last_serial, term, reason, lifted FROM login_blocks"
+_BLOCKS = """SELECT label, person_id, last_serial, term, reason, lifted,
+    (SELECT j.actor FROM journal j WHERE j.sequence = b.sequence) FROM login_blocks b"""
 _SET_CONFIG = """INSERT INTO login_config VALUES (1, ?, ?, ?) ON CONFLICT (id) DO UPDATE
     SET config = excluded.config, at = excluded.at, stamp = excluded.stamp
     WHERE login_config.stamp < excluded.stamp"""
@@ -75,6 +76,7 @@ class BlockRow(NamedTuple):
     term: int
     reason: str
     lifted: int
+    actor: str | None
 
 
 def apply_configured(
@@ -174,6 +176,12 @@ class LoginQueries(Store):
         condition = "label = ? OR (person_id = ? AND person_id <> '')"
         rows = self._fetch_all(f"{_BLOCKS} WHERE {condition} ORDER BY sequence", (label, person_id))
         return [BlockRow(*row) for row in rows]
+
+    def list_blocked_labels(self) -> list[str]:
+        rows = self._fetch_all(
+            "SELECT DISTINCT label FROM login_blocks WHERE lifted = 0 ORDER BY 1"
+        )
+        return [row[0] for row in rows]
 
     def list_newest_login_blocks(self, limit: int) -> list[BlockRow]:
         rows = self._fetch_all(f"{_BLOCKS} ORDER BY sequence DESC LIMIT ?", (limit,))

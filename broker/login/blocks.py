@@ -4,7 +4,7 @@ from shlex import quote
 
 from msgspec.structs import replace
 
-from broker.authority.revocation import record_revocation
+from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -36,7 +36,7 @@ def block_person(
     roster.node.require_active_primary_role()
     ledger = roster.ledger
     labels = _choose_labels_to_block(ledger, request)
-    blocks = {label: list_open_blocks(ledger, label) for label in labels}
+    blocks = {label: list_complete_blocks(ledger, label) for label in labels}
     changed = not all(blocks.values())
     rows = [row for label in labels for row in ledger.list_login_certificates(label)]
     for label in labels:
@@ -156,6 +156,14 @@ def revoke_ssh_user(
 def list_open_blocks(ledger: Ledger, label: str) -> list[BlockRow]:
     blocks = ledger.list_login_blocks(label, _get_person_id(ledger, label))
     return [block for block in blocks if not block.lifted]
+
+
+def list_complete_blocks(ledger: Ledger, label: str) -> list[BlockRow]:
+    """Return the open blocks that cover all of the person's certificates.
+
+    A recovered block does not count: the lost rows may have lifted it, and signed the person in.
+    """
+    return [block for block in list_open_blocks(ledger, label) if block.actor != RECOVERY_ACTOR]
 
 
 def _get_person_id(ledger: Ledger, label: str) -> str:

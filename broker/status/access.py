@@ -51,7 +51,15 @@ def list_access(
         if name in names or not _is_server(roster.ledger, one)
     )
     unmerged = tuple(former_primaries.list_absent(roster.node))
-    return wire.AccessView(tuple(found)[:ENTRIES_MAX], unmerged, searched)
+    people = {label for name in names for label in _list_people(roster.ledger, name)}
+    blocked = sorted(people - {one.name for one in found if one.what == "person"})
+    return wire.AccessView(
+        tuple(found)[:ENTRIES_MAX],
+        unmerged,
+        searched,
+        tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
+        has_sign_in=roster.ledger.get_login_config() is not None,
+    )
 
 
 def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
@@ -106,10 +114,21 @@ def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wir
     for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
         if wire.has_word(person, name):
             yield wire.Access("dashboard session", person, "restart console", host)
-    for label in ledger.list_labels_that_used_name(name, or_word=True):
+    for label in _list_people(ledger, name):
         has_valid = any(row.is_valid(now) for row in ledger.list_login_certificates(label))
-        if has_valid or (ledger.get_login_config() and not blocks.list_open_blocks(ledger, label)):
+        may_have_access = ledger.get_login_config() or blocks.list_open_blocks(ledger, label)
+        if has_valid or (may_have_access and not blocks.list_complete_blocks(ledger, label)):
             yield _describe("person", label, "login block")
+
+
+def _list_people(ledger: Ledger, name: str) -> list[str]:
+    """After a restore, a block may be the only record of a person."""
+    blocked = (
+        label
+        for label in ledger.list_blocked_labels()
+        if label == name or wire.has_word(label.partition("@")[0], name)
+    )
+    return sorted({*ledger.list_labels_that_used_name(name, or_word=True), *blocked})
 
 
 def _describe(what: str, name: str, command: str) -> wire.Access:

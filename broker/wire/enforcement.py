@@ -64,11 +64,16 @@ class Access(Body, frozen=True):
 
 
 class AccessView(Reply, frozen=True, tag="access-view"):
-    """Up to 200 entries. `unmerged` are absent former primaries, which may have granted more."""
+    """Up to 200 entries. `unmerged` are absent former primaries, which may have granted more.
+
+    `blocked` are the matching people who are blocked already.
+    """
 
     access: tuple[Access, ...]
     unmerged: tuple[ids.Host, ...] = ()
     searched: tuple[ids.Text, ...] = ()
+    blocked: tuple[ids.Text, ...] = ()
+    has_sign_in: bool = False
 
 
 class EnforcementReport(Body, frozen=True):

@@ -12,6 +12,7 @@ from broker.ledger.inventory import LOGIN_KINDS, CertificateFilter
 from broker.ssh.health import list_active_ssh_certificates
 from broker.wire import login as wire
 from broker.wire.acme import HandleRelayedACMERequest, RelayedACMEReply
+from broker.wire.enforcement import AccessView, ListAccess
 from broker.wire.fact_levels import LOGIN_LEVEL, SSH_LEVEL
 from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
@@ -202,6 +203,30 @@ def test_block_outlives_the_journal_that_recorded_it(members: Cluster, event: st
     unblock(atlas)
     members.settle()
     assert not is_refused(get_trust(members["cedar"]).users, sign_in(atlas))
+
+
+@pytest.mark.parametrize("event", ["restore", "rollback"])
+def test_recovered_block_does_not_hide_a_later_sign_in(members: Cluster, event: str) -> None:
+    atlas = members["atlas"]
+    backup, roll_back = take_backup(atlas.broker), members.take_snapshot("atlas")
+    sign_in(atlas)
+    block(atlas)
+    members.settle()
+    unblock(atlas)
+    lost = sign_in(atlas)
+    members.settle()
+    if event == "restore":
+        members.restore("atlas", backup)
+    else:
+        roll_back()
+    members.settle()
+
+    atlas = members["atlas"]
+    found = atlas.ask(Service.CONSOLE, ListAccess("alice"), AccessView).access
+    assert [one.name for one in found] == [ALICE]
+    assert [block(atlas).changed, block(atlas).changed] == [True, False]
+    members.settle()
+    assert is_refused(get_trust(members["cedar"]).users, lost)
 
 
 def test_block_outlives_a_rollover_that_sign_ins_do_not_delay(members: Cluster) -> None:

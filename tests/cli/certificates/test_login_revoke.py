@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
-from broker.errors import MalformedMessageError
+from broker.errors import ForbiddenError, MalformedMessageError
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
 from tests.support.login import helpers as login
@@ -74,9 +74,26 @@ def test_account_with_a_longer_address_is_listed(real_broker, certmesh):
 
 def test_only_a_match_is_a_success(real_broker, certmesh):
     issue(real_broker, "dana")
+    assert certmesh("login", "revoke", "dana", "--yes").status == Exit.OK
+    login.enable(real_broker)
     done = certmesh("login", "revoke", "dnaa@example.org", "--yes")
     assert (done.status, "block dnaa@example.org --force" in done.err) == (Exit.ATTENTION, True)
-    assert certmesh("login", "revoke", "dana", "--yes").status == Exit.OK
+
+
+def test_address_is_blocked_before_its_first_sign_in(real_broker, certmesh):
+    login.enable(real_broker)
+    issue(real_broker, "phone-alice")
+    assert certmesh("login", "revoke", login.ALICE, "--also=phone-alice", "--yes").status == Exit.OK
+    with pytest.raises(ForbiddenError):
+        login.sign_in(real_broker)
+    assert certmesh("login", "revoke", login.ALICE, "--yes").status == Exit.OK
+
+
+def test_name_without_an_address_may_still_sign_in(real_broker, certmesh):
+    login.enable(real_broker)
+    issue(real_broker, "alice")
+    done = certmesh("login", "revoke", "alice", "--yes")
+    assert (done.status, "block ADDRESS --force" in done.err) == (Exit.ATTENTION, True)
 
 
 def test_key_missing_from_the_revocation_list_needs_attention(real_broker, certmesh, monkeypatch):

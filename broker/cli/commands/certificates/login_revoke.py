@@ -20,7 +20,7 @@ from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.duration import Duration
 from broker.errors import ConflictError, MalformedMessageError, MeshError, NotFoundError
 from broker.runtime.exit_codes import Exit
-from broker.wire.enforcement import Access, ListAccess
+from broker.wire.enforcement import Access, AccessView, ListAccess
 from broker.wire.guests import GetGuest, RevokeGuest
 from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
@@ -64,22 +64,22 @@ def revoke(
     enforce this yet.
     """
     api = ctx.create_api_client()
-    found = _list_access(api, person)
+    view = _list_access(api, person)
+    names = {person.lower() if "@" in person else person, person, *also}
+    found = [*view.access, *_list_sign_ins(ctx, view, person, names)]
     if unknown := set(keep) - {one.name for one in found}:
         raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
     found = [one for one in found if one.name not in keep]
-    names = {person, person.lower() if "@" in person else person, *also}
     chosen = _choose(ctx, found, names, dry_run=dry_run)
     _require_exact_blocks(api, chosen)
     unmatched = sorted(set(also) - {one.name for one in chosen})
     for name in unmatched if found else [person]:
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
-    if not any(_get_group(one) == "login" for one in found):
-        address = shlex.quote(person) if "@" in person else "ADDRESS"
-        block = ctx.format_command(f"login block {address} --force")
-        ctx.screen.print_note(f"to refuse a person who has never signed in: {block}")
+    may_sign_in = view.has_sign_in and not any(_get_group(one) == "login" for one in found)
+    if may_sign_in:
+        _report_open_sign_in(ctx, view, person)
     payload = {"person": person, "access": list(map(to_json_value, chosen)), "changed": False}
-    status: int = Exit.OK if found and not unmatched else Exit.ATTENTION
+    status: int = Exit.OK if found and not unmatched and not may_sign_in else Exit.ATTENTION
     if not dry_run:
         if chosen:
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
@@ -91,7 +91,8 @@ def revoke(
         parts = report["enforcement"]
         remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
         ctx.screen.print_note("open SSH sessions and connections are not ended")
-        payload |= report | {"changed": any(results)}
+        repeated = [one for one in chosen if one.what == "person" and one.name in view.blocked]
+        payload |= report | {"changed": sum(results) > len(repeated)}
         if remains or not all(results):
             status = Exit.ATTENTION
         elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
@@ -101,15 +102,36 @@ def revoke(
     return status
 
 
-def _list_access(api: APIClient, person: str) -> list[Access]:
+def _list_access(api: APIClient, person: str) -> AccessView:
     try:
-        return list(api.call(ListAccess(person)).access)
+        return api.call(ListAccess(person))
     except (MalformedMessageError, NotFoundError) as error:
         raise ConflictError(
             f"the primary cannot search for the access of {person[:80]!r}: {error.detail}",
             hint="upgrade the primary if it runs an older release, or use `login block`, "
             "`ssh revoke`, `guest revoke` and `token revoke`",
         ) from None
+
+
+def _list_sign_ins(ctx: CLIContext, view: AccessView, person: str, names: set[str]) -> list[Access]:
+    """Return the named people who hold no certificate: they are blocked, or have not signed in."""
+    labels, address = [label for label in view.blocked if label in names], person.lower()
+    known = (one.name for one in view.access if one.what in {"person", "service"})
+    is_unknown = address not in {*view.blocked, *known}
+    # An address that matches nothing at all is more likely a typing error.
+    if view.has_sign_in and view.access and is_unknown and "@" in address:
+        ctx.screen.print_note(f"no sign-in has the label {address}; check that this is the address")
+        labels.append(address)
+    return [Access("person", label, f"login block {shlex.quote(label)}") for label in labels]
+
+
+def _report_open_sign_in(ctx: CLIContext, view: AccessView, person: str) -> None:
+    address = shlex.quote(person) if "@" in person else "ADDRESS"
+    text = f"{person} may still sign in; to refuse that: "
+    text += ctx.format_command(f"login block {address} --force")
+    if view.blocked:
+        text = f"unless {person} is {' or '.join(view.blocked)}, who is blocked, {text}"
+    ctx.screen.warn(ProblemCode.ACCESS_REMAINS, text, person)
 
 
 def _get_group(access: Access) -> str:
@@ -138,7 +160,7 @@ def _choose(
         elif _can_end(one):
             option = f"--also {shlex.quote(one.name)}"
             ctx.screen.line(f"uncertain: {one.what} {one.name} (include it with {option})")
-        else:
+        elif one.what != "dashboard session":  # the final report names those that outlive a grant
             ctx.screen.line(f"to keep: {one.what} {one.name}")
     return chosen
 
@@ -147,7 +169,7 @@ def _require_exact_blocks(api: APIClient, chosen: list[Access]) -> None:
     """A block covers every account that has used the name, so all of them must be chosen."""
     people = {one.name for one in chosen if _get_group(one) == "login"}
     for name in sorted(people):
-        accounts = api.call(BlockPerson(name, dry_run=True)).accounts or ()
+        accounts = api.call(BlockPerson(name, force=True, dry_run=True)).accounts or ()
         for other in sorted(set(accounts) - people):
             if api.call(BlockPerson(other, dry_run=True)).changed:
                 raise ConflictError(
@@ -192,7 +214,7 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
     """Return whether the revocation covers all of this access."""
     match _get_group(access):
         case "login":
-            hosts = api.call(BlockPerson(access.name, reason)).hosts
+            hosts = api.call(BlockPerson(access.name, reason, force=True)).hosts
             enforcement.note_lost_certificates(ctx, hosts.restored_at)
         case "ssh":
             answer = api.call(RevokeSSHUser(access.name, reason=reason))
