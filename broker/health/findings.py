@@ -256,7 +256,9 @@ def _format_address_hint(health: HealthState) -> str:
     primary = health.node.get_remote_primary_endpoint()
     default_port = split_host_and_port(ListenSettings().mesh)[1]
     port = f":{primary.mesh_port}" if primary and primary.mesh_port != default_port else ""
-    return f"start it, or if it has a new address: certmesh config set discovery.peers ADDRESS{port}"
+    return (
+        f"start it, or if it has a new address: certmesh config set discovery.peers ADDRESS{port}"
+    )
 
 
 def find_key_holders_not_answering(health: HealthState, at: Moment) -> dict[str, int]:

@@ -92,7 +92,7 @@ def test_backup_runs_automatically_at_the_ca_switch_and_at_old_ca_retirement(
     assert not is_backup_running(atlas.broker)
     assert get_listed_backup_problems(atlas.broker) == {""}
     mesh.finish()
-    assert "no backup of this node contains the active CA" in get_status_warnings_text(atlas)
+    assert "no backup of this host contains the active CA" in get_status_warnings_text(atlas)
     assert get_last_backup_time(atlas.broker.subsystems.backups) is None
     assert get_listed_backup_problems(atlas.broker) == {REPLACED_CA_PROBLEM}
     assert_automatic_backup(atlas.broker, {mesh.pin})

@@ -257,7 +257,7 @@ def test_restarted_primary_behind_the_announced_journal_head_starts_a_new_term()
 def test_primary_behind_the_announced_journal_head_blocks_writes_until_a_new_term() -> None:
     node = primary()
     node.deliver_journal_head(3, 15)
-    assert "rows that this node lacks" in node.election.write_blocker(node.inputs, node.time)
+    assert "rows that this host lacks" in node.election.write_blocker(node.inputs, node.time)
     node.wait(29)
     assert node.election.term == 3
     node.wait(1)

@@ -46,7 +46,7 @@ def test_restored_primary_and_host_that_joined_after_the_backup_both_show_a_warn
     assert "--again" not in named, "dune may run an older release without --again"
     assert not any("invite create cedar" in text for text in get_node_status(atlas).warnings)
     warning = get_node_status(mesh["dune"]).warnings[0]
-    assert "this node was removed from the mesh" in warning
+    assert "this host was removed from the mesh" in warning
     assert "certmesh invite create dune --rejoin" in warning
     assert "certmesh join --again" in warning
     mesh["dune"].down = True

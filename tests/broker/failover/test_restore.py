@@ -387,7 +387,7 @@ def test_certificate_renewed_after_backup_is_accepted_after_restore(make_mesh: M
         replace(renewed, member_id="0e" * 16),  # a different machine that took the name cedar
         replace(renewed, not_after=old.not_after + 40 * 86_400),
     ):
-        with pytest.raises(Exception, match="not in the roster"):
+        with pytest.raises(Exception, match="known host"):
             atlas.ask(Service.GATEWAY, WhoAmI(wrong), WhoAmIAnswer)
 
 

@@ -119,7 +119,7 @@ def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable
     renew_without_replication(mesh, "cedar")
     stop_primary_and_await_failover(mesh)
     mesh.run(8_000)
-    with pytest.raises(NotAMemberError, match="not in the roster"):
+    with pytest.raises(NotAMemberError, match="known host"):
         birch.ask(Service.GATEWAY, GetTrustBundle(0, cedar.peer), TrustBundleReply)
     invite = CreateInvite("ab" * 32, "cedar", (), 3600, "ann", rejoin=True)
     assert birch.ask(Service.CONSOLE, invite, InviteView).host == "cedar"

@@ -131,7 +131,7 @@ def test_legacy_style_external_root_installs_and_verifies_issued_certificates(
 
 def test_init_under_constrained_root_warns_about_names_outside_its_constraints(home: Path) -> None:
     (warning,) = init_under_root(home, make_root([CA, ONLY_LAN]), domains=("lan",)).warnings
-    assert "every member's own" in warning
+    assert "every host's own" in warning
     assert "*.internal" in warning
     assert "*.lan" not in warning
 

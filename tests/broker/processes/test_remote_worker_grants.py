@@ -258,7 +258,7 @@ def test_enroll_and_revoke_dry_runs_change_nothing(mesh_with_due_renewals: InPro
     head = atlas.broker.ledger.head
     asked = AuthorizeRemoteWorker("cedar", "ann", dry_run=True)
     assert atlas.ask(Service.CONSOLE, asked, RemoteWorkerView).state == "enrolled"
-    with pytest.raises(NotFoundError, match="no active member 'oak'"):
+    with pytest.raises(NotFoundError, match="no active host 'oak'"):
         atlas.ask(
             Service.CONSOLE, AuthorizeRemoteWorker("oak", "ann", dry_run=True), RemoteWorkerView
         )

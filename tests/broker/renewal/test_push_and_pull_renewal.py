@@ -267,7 +267,7 @@ def test_own_renewal_failure_shows_in_status_until_renewal_is_forced(
     assert granted is not None
     broker.send(worker, CompleteWork(granted.lease_id, WorkFailed("refused: revoked")), Ack)
     status = broker.ask(Service.CONSOLE, GetStatus(), StatusView)
-    assert "renewal of this node's certificate is failing: refused: revoked" in status.warnings
+    assert "renewal of this host's certificate is failing: refused: revoked" in status.warnings
     assert status.own is not None
     assert status.own.last_error == "refused: revoked"
     broker.ask(Service.CONSOLE, ForceRenewal("root"), Ack)

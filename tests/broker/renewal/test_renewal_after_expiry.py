@@ -210,7 +210,7 @@ def test_expired_certificate_of_another_mesh_is_rejected(
     suspend_simulator.sleep(LIFETIME_S + 600)
     mesh = broker.ledger.mesh()
     assert mesh is not None
-    with pytest.raises(NotAMemberError, match="not in the roster"):
+    with pytest.raises(NotAMemberError, match="known host"):
         renew_expired_certificate(broker, foreign_host.request(mesh_id=mesh.mesh_id))
 
 
@@ -242,7 +242,7 @@ def test_modified_certificate_with_known_serial_is_rejected(
         }
         | {"leaf": bytes(leaf)}
     )
-    with pytest.raises(NotAMemberError, match="not in the roster"):
+    with pytest.raises(NotAMemberError, match="known host"):
         renew_expired_certificate(broker, enrolled_host.request())
 
 

@@ -281,4 +281,4 @@ def test_member_that_cannot_renew_logs_once_and_backs_off(
     status = cedar.ask(Service.CONSOLE, GetStatus(), StatusView)
     assert status.own is not None
     assert status.own.last_error == "over since long (certmesh invite create)"
-    assert any("this node's certificate has expired" in text for text in status.warnings)
+    assert any("this host's certificate has expired" in text for text in status.warnings)

@@ -410,7 +410,7 @@ def test_rename_cannot_redirect_standby_nomination(mesh: InProcessMesh) -> None:
     mesh["atlas"].ask(Service.CONSOLE, NominateStandby("cedar", "ann"), Ack)
     with pytest.raises(ConflictError, check=has_reason(Reason.MEMBER_IS_KEY_HOLDER)):
         rename_member(mesh, "cedar", "oak")
-    with pytest.raises(ConflictError, match="cedar is an active member"):
+    with pytest.raises(ConflictError, match="cedar is an active host"):
         rename_member(mesh, "elm", "cedar")
 
 

@@ -76,7 +76,7 @@ def test_revoked_former_primary_is_not_shown_as_primary(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     warning = (
-        "this node was removed from the mesh and its certificate is rejected: atlas was revoked"
+        "this host was removed from the mesh and its certificate is rejected: atlas was revoked"
     )
     console.answer(*STATUS, status(node=node(put_out="atlas was revoked"), warnings=(warning,)))
     first, second, *_ = certmesh("status", "-v").out.splitlines()
@@ -134,7 +134,7 @@ def test_certificate_not_yet_loaded_is_not_reported_as_missing(
     result = certmesh("status", "-v")
     assert "certificate not loaded yet" in result.out
     assert result.status == Exit.OK
-    console.answer(*STATUS, status(own=unread, warnings=("this node has no certificate yet",)))
+    console.answer(*STATUS, status(own=unread, warnings=("this host has no certificate yet",)))
     result = certmesh("status", "-v")
     assert "primary   no certificate yet" in result.out
     assert result.status == Exit.ATTENTION

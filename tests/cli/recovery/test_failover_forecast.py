@@ -217,7 +217,7 @@ def test_forecast_warns_when_takeover_is_currently_blocked() -> None:
     view = sample_standby_list(sample_primary_entry(), standby("nas"), withheld="isolated")
     assert find_forecast_step(make_forecast_from_standby_list(view), "succession").state == "warn"
     following = sample_standby_list(
-        powers="following: another node is or may be the primary", phase="following"
+        powers="following: another host is or may be the primary", phase="following"
     )
     assert (
         find_forecast_step(make_forecast_from_standby_list(following), "succession").state == "ok"

@@ -150,7 +150,7 @@ def test_standby_list_in_caretaker_mode_shows_restrictions_and_the_promote_comma
 def test_standby_list_run_on_a_standby_shows_no_caretaker_mode_warning(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    powers = "following: another node is or may be the primary"
+    powers = "following: another host is or may be the primary"
     view = sample_standby_list(
         sample_primary_entry(), standby("nas"), host="nas", phase="following", powers=powers
     )

@@ -124,7 +124,7 @@ def test_guests_beyond_the_limit_cause_a_warning_until_a_backup_has_them(
     mesh.run(1_000)
     serials, guests = list_warnings(atlas)
     assert "revoked certificates and omits some" in serials
-    assert "revoked guests" in guests
+    assert "revoked devices and services" in guests
     if is_restored:
         atlas = restore_node_from_backup(mesh, backup, atlas.broker.creation.recovery)
         run_until_restored_node_is_primary(mesh, atlas, 600_000)

@@ -408,5 +408,5 @@ class SampleMeshSeenByStandby(SampleMesh):
             return sample_standby_list(
                 sample_primary_entry("nas"), host="nas", primary="nas", term=4
             )
-        powers = "following: another node is or may be the primary"
+        powers = "following: another host is or may be the primary"
         return sample_standby_list(host="nas", phase="following", powers=powers)

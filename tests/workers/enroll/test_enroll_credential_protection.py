@@ -57,7 +57,7 @@ def test_totp_code_is_not_sent_to_a_member_posing_as_primary(
         with pytest.raises(PeerUnreachableError) as raised:
             join_runner.run(url=pi.url, totp=CODE, pin=ca.pin)
         assert not pi.requests_for_path("/v1/join")
-    assert "pi responded but is not a CA node" in (raised.value.detail)
+    assert "pi responded but is not a CA host" in (raised.value.detail)
     assert "atlas (127.0.0.1)" in raised.value.hint
 
 

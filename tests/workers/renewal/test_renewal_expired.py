@@ -183,7 +183,7 @@ def test_renewing_an_expired_certificate_sends_nothing_to_a_server_of_another_ca
         result = run_own_certificate_renewal(paths, make_endpoint_with_closed_mesh_port(node))
         assert not node.received
     assert isinstance(result, WorkFailed)
-    assert "not as the node it should be" in result.detail
+    assert "not as the host it should be" in result.detail
 
 
 def test_renewal_past_the_grace_period_reports_the_rejoin_hint(
