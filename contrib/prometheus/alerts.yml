@@ -142,7 +142,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The deployment of {{ $labels.name }} on {{ $labels.host }} is failing"
+          summary: "The certificate of {{ $labels.name }} on {{ $labels.host }} is failing"
           description: >-
             A service or sshd does not use a current certificate. Run `certmesh status` on
             {{ $labels.host }} to see the step that failed and the reason.
@@ -229,7 +229,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The audit log at {{ $labels.instance }} does not match the history that members recorded"
+          summary: "The audit log at {{ $labels.instance }} does not match the history that hosts recorded"
           description: >-
             An entry was modified, or the journal was replaced with an old copy. Run
             `certmesh audit verify` on that node, preserve the file, and restore from a standby or a backup.
