@@ -191,7 +191,8 @@ def _store(
     new = {
         r.label: was_new.get(r.label, wall_clock_s())
         for r in reports
-        if r.serial and r.state != "served" and r.label not in established
+        # No certificate is in use while the port still presents that of another site.
+        if (r.serial or r.step == "probe") and r.state != "served" and r.label not in established
     }
     row = deployments.MemberDeployments(digest, reports, watch_from, down, new, servers, host)
     node.deployments.store(member_id, row)

@@ -351,6 +351,16 @@ def test_new_site_has_time_to_be_configured(mesh: InProcessMesh) -> None:
     assert list_notified_events(mesh["atlas"]) == [("served.mismatch", "nas")]
 
 
+def test_new_site_behind_another_sites_port_has_time_to_be_configured(mesh: InProcessMesh) -> None:
+    report(mesh, DeploymentReport("wiki", "unknown", "issue", "its names await approval"))
+    advance_clock_and_check_alerts(mesh, ROUTINE_S * 1000)
+    report(mesh, replace(fail(issue(mesh), "probe"), serial="", not_after=None))
+    assert list_notifications(mesh["atlas"]) == []
+    assert "cert add wiki" in list_warnings(mesh["atlas"])[0]
+    advance_clock_and_check_alerts(mesh, ROUTINE_S * 1000)
+    assert list_notified_events(mesh["atlas"]) == [("served.mismatch", "nas")]
+
+
 def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
     atlas, deployed = mesh["atlas"], issue(mesh)
     down = replace(deployed, state="installed", step="probe", detail="the port is closed")
@@ -600,3 +610,13 @@ def test_service_that_flaps_beyond_the_rate_limit_ends_as_recovered(mesh: InProc
     let_time_pass(mesh, WINDOW_MS // 1000)
     events = [n.event for n in list_notifications(mesh["atlas"]) if "wiki" in n.key]
     assert events[-2:] == ["hook.failed", "renewal.recovered"]
+
+
+def test_open_alert_is_sent_once_the_rate_limit_allows(mesh: InProcessMesh) -> None:
+    sites = [issue(mesh, label=f"s{n}") for n in range(INDIVIDUAL_MAX + 2)]
+    for count in range(len(sites) + 1):
+        report(mesh, *(fail(site, "probe") for site in sites[:count]), *sites[count:])
+    assert len(list_notifications(mesh["atlas"])) == len(sites) - 1
+    let_time_pass(mesh, WINDOW_MS // 1000)
+    sent = [n.key for n in list_notifications(mesh["atlas"]) if n.event == "served.mismatch"]
+    assert [key.rpartition(":")[2] for key in sent] == [site.label for site in sites]
