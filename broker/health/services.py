@@ -21,7 +21,7 @@ from broker.node.deployments import find_objections
 from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
-from broker.wire.deployments import Deployment, judge_report
+from broker.wire.deployments import DEPLOYMENTS_MAX, Deployment, judge_report
 from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import ProblemCode as Code
 from broker.wire.ssh_trust import UNCHECKED
@@ -103,8 +103,17 @@ def find_siblings(node: NodeState, about: str) -> frozenset[str]:
     return frozenset((about, *(format_service_subject(member_id, name) for name in labels)))
 
 
+def is_removed(node: NodeState, about: str) -> bool:
+    """Return whether an alert's service is missing from a report that had room for it."""
+    member_id, label = parse_service_subject(about)
+    row = node.deployments.get(member_id) if about.startswith(SERVICE_PREFIX) else None
+    if row is None or len(row.reports) >= DEPLOYMENTS_MAX:
+        return False
+    return all(report.label != label for report in row.reports)
+
+
 def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSeconds) -> Outcome:
-    """Decide whether a service is known to work again."""
+    """Decide whether a service is known to work again, or to have been removed."""
     member_id, label = parse_service_subject(about)
     is_current = (
         member_id in node.deployments.ids() and not node.deployments.get_host(member_id).is_stalled
@@ -118,7 +127,7 @@ def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSec
         return "open"
     entry = next((e for e in list_services(node, member_id, "", now) if e.name == label), None)
     if entry is None:
-        return "obsolete"
+        return "fixed" if is_removed(node, about) else "obsolete"
     if events := {notice.event for notice in _alert(node, member_id, entry, now)}:
         return "open" if event in events else "obsolete"
     return "fixed" if entry.state in DEPLOYED_STATES else "open"

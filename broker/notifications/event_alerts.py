@@ -18,6 +18,7 @@ from broker.notifications import deduplication, outbox
 from broker.notifications.logic.alerts import (
     ALERTS_PER_EVENT_MAX,
     DETAIL_LENGTH_MAX,
+    REMOVAL_STEP,
     SSH_RECOVERY_STEP,
     sanitize_line,
 )
@@ -163,6 +164,8 @@ def _recover(
         host, detail = roles.find_ready_standby(notifications.health, at), ""
     elif about.startswith(DEVICE_PREFIX):
         detail = "it serves its current certificate"
+    elif services.is_removed(notifications.node, about):
+        step = REMOVAL_STEP
     _write(
         batch, Ledger.save_alert, AlertRow(event, about, host, at.now, step, "", detail, told=False)
     )

@@ -257,6 +257,8 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
 
 def get_alert_text(alert: alerts.Alert) -> AlertText:
     """Return the format strings for a single alert."""
+    if alert.event == "renewal.recovered" and alert.step == alerts.REMOVAL_STEP:
+        return replace(TEXTS[alert.event], summary="service {service} was removed from {host}")
     if alert.about.startswith(SERVICE_PREFIX) and alert.event in SERVICE_SUMMARIES:
         text = TEXTS[alert.event]
         hint = text.hint and "on {host}: certmesh cert list"

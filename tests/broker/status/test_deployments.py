@@ -444,13 +444,19 @@ def test_service_whose_grant_was_lost_fails_until_it_is_granted_again(mesh: InPr
     assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
 
 
-def test_removed_service_stops_failing_without_a_recovery(mesh: InProcessMesh) -> None:
+@pytest.mark.parametrize("revokes", [False, True])
+def test_removing_a_service_closes_its_alert(mesh: InProcessMesh, *, revokes: bool) -> None:
     atlas = mesh["atlas"]
-    report(mesh, fail(issue(mesh)))
+    report(mesh, deployed := issue(mesh))
+    report(mesh, fail(deployed, "probe"))
+    if revokes:
+        atlas.ask(Service.CONSOLE, RevokeGuest("wiki", "moved", "ann"), Ack)
+        run_notification_checks(mesh)
     report(mesh)
     assert (list_states(atlas), list_warnings(atlas)) == ({}, [])
-    assert list_notified_events(atlas) == [("hook.failed", "nas")]
-    assert atlas.broker.ledger.count_alerts("hook.failed") == 0
+    assert list_notified_events(atlas) == [("served.mismatch", "nas"), ("renewal.recovered", "nas")]
+    assert "removed" in list_notifications(atlas)[-1].summary
+    assert atlas.broker.ledger.count_alerts("served.mismatch") == 0
 
 
 def test_report_does_not_affect_the_service_of_another_member(mesh: InProcessMesh) -> None:
