@@ -76,7 +76,13 @@ class CertificateDeployer(msgspec.Struct):
     probing: ProbePolicy = ProbePolicy()
     _logged_damage: str = ""
     _checked_ms: int | None = None
+    _restart_deadline_ms: int | None = None
     _paths: tuple[ClientPaths, ...] = ()
+
+    @property
+    def awaits_restart(self) -> bool:
+        """Whether a port has just gone silent, so that `check_ports` should run again soon."""
+        return self._restart_deadline_ms is not None
 
     def install_and_deploy(
         self, leaf: bytes, issuing: bytes, *roots: bytes, cross: bytes = b""
@@ -183,23 +189,32 @@ class CertificateDeployer(msgspec.Struct):
         self._logged_damage = detail
         return repair is not None and bool(repair.version)
 
-    def check_ports(self) -> None:
+    def check_ports(self, *, wait: bool = False) -> None:
         """Probe the ports again if that is due, so that the recorded state stays true.
 
         This also concludes a deployment whose ports were still within their time to switch.
+
+        A service whose port has gone silent may only be restarting, and gets that time as well. A
+        later call decides, so that the other certificates are not held up, unless `wait` is set.
         """
+        deadline_ms, self._restart_deadline_ms = self._restart_deadline_ms, None
         if not self.policy.probe:
             return
         record = self._read_deployment_record()
-        if record is None or not self._is_port_check_due(record):
+        if record is None or not (deadline_ms or self._is_port_check_due(record)):
             return
         live = self.store.load_live_certificate()
         if live is None or live.serial != record.serial:
             return  # a deployment is in progress
+        deadline_ms = deadline_ms or self.prober.start_deadline_ms()
         probes = self._probe(live, wait=False)
         is_down = not all(probe.served_serial for probe in probes)
         if is_down and record.is_working and not self.probing.is_device:
-            probes = self._probe(live, wait=True)  # the service may only be restarting
+            if wait:
+                probes = self._probe(live, wait=True)
+            elif boottime_ms() < deadline_ms:
+                self._restart_deadline_ms = deadline_ms
+                return
         self._checked_ms = boottime_ms()
         if self._read_deployment_record() != record:
             return  # another worker has deployed a certificate in the meantime

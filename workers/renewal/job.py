@@ -17,6 +17,7 @@ from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import CSRRejectedError, MeshError, NotFoundError, NotPrimaryError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.runtime.main import has_once_flag
 from broker.wire import work as wire
 from broker.wire.base import Ack, Body, Reply
 from broker.wire.enrollment import IssuedCertificateChain
@@ -34,7 +35,7 @@ from workers.renewal.key_proof import sign_csr_ownership_proof
 from workers.renewal.lease_renewer import LeaseRenewer
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
-from workers.renewal.service_certs import ServiceCertManager
+from workers.renewal.service_certs import SOON_MS, ServiceCertManager
 from workers.shared.certificates.crl_lookup import (
     CRL_FILE,
     RevokedSerials,
@@ -112,12 +113,16 @@ class LocalRenewalRunner(msgspec.Struct):
             self.deployer.resume_interrupted_deployment()
         return was_sent
 
-    def check_ports(self) -> None:
-        """Check that the ports serve the host certificate, and report any change."""
+    def check_ports(self) -> int | None:
+        """Check that the ports serve the host certificate, and report any change.
+
+        Return a short delay while a service may be restarting.
+        """
         before = self.deployer.describe_state()
-        self.deployer.check_ports()
+        self.deployer.check_ports(wait=has_once_flag())
         if self.deployer.describe_state() != before:
             self._report_to_broker()
+        return SOON_MS if self.deployer.awaits_restart else None
 
     def maintain_services(self) -> int | None:
         """Renew and check the service certificates, and report any change.

@@ -120,7 +120,7 @@ class RenewalLoop:
         if self._job is not None and self._owner_lock.try_acquire_or_keep_lock():
             if ctx.settings.ssh.enabled:
                 attempt(self._job.update_krls_and_renew_ssh_certificate)
-            attempt(self._job.check_ports)
+            delays_ms.append(attempt(self._job.check_ports))
             delays_ms.append(attempt(self._job.maintain_services))
             if ctx.settings.check.sites:
                 delays_ms.append(attempt(partial(self._sites.run, ctx)))

@@ -7,7 +7,7 @@ their state is on disk.
 
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from broker.clock import boottime_ms
@@ -25,7 +25,7 @@ from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentR
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
-from workers.renewal import service_renewal
+from workers.renewal import probe, service_renewal
 from workers.renewal.hook import HookProcessWaiter
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
@@ -91,12 +91,24 @@ class ServiceCertManager:
             if services and trust_stats != self._trust_stats:
                 self._trust_stats = trust_stats
                 _copy_ahead_for_shared_units(services)
-            for service in sorted(services, key=lambda service: service.handled_ms):
+            for service in self._iter_turns(services):
                 if until_ms is not None and boottime_ms() >= until_ms:
                     return 0
                 if service.maintain(issue, trust_stats, self._renew_at):
                     on_change()
-        return SOON_MS if any(service.is_waiting for service in services) else None
+        return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
+
+    def _iter_turns(
+        self, services: list[service_renewal.ServiceRenewer]
+    ) -> Iterator[service_renewal.ServiceRenewer]:
+        """Yield each service, and on a timer member again while it may be restarting."""
+        yield from sorted(services, key=lambda service: service.handled_ms)
+        waiter, until_ms = self._node.waiter, boottime_ms() + probe.WAIT_MS
+        is_last = not has_once_flag()
+        while not is_last and (services := [s for s in services if s.awaits_restart]):
+            waiter.wait(SOON_MS)
+            is_last = boottime_ms() >= until_ms or waiter.stopping()
+            yield from services
 
     def list_reports(self) -> tuple[DeploymentReport, ...]:
         """Return each service's state. Above the limit, those that need attention come first."""

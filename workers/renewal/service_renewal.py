@@ -189,6 +189,10 @@ class ServiceRenewer:
         """Whether a command may be waiting for this service to make progress."""
         return self._status.is_probing or 0 < self._approval_polls < APPROVAL_FAST_POLLS
 
+    @property
+    def awaits_restart(self) -> bool:
+        return self._deployer.awaits_restart
+
     def copy_trust_files_ahead(self) -> None:
         """Copy changed CA and CRL files. `maintain` reloads for them, and reports any error."""
         with contextlib.suppress(errors.MeshError, OSError):
@@ -440,8 +444,9 @@ class ServiceRenewer:
             if self._trust.error and not self._hooks.find_pending_ca_or_crl_change_event():
                 self._trust.error = ""  # a deployment has delivered them since
         needs_attention = record is not None and record.step == "probe" and not record.is_final
-        if self._check.due_ms <= self.handled_ms or needs_attention or is_probing:
-            interval_ms = 0 if needs_attention or is_probing else CHECK_INTERVAL_MS
+        is_urgent = needs_attention or is_probing or self.awaits_restart
+        if self._check.due_ms <= self.handled_ms or is_urgent:
+            interval_ms = 0 if is_urgent else CHECK_INTERVAL_MS
             self._check.due_ms = get_next_check_ms(self.handled_ms, interval_ms)
         status = ServiceStatus(
             self._build_report(),

@@ -1,0 +1,74 @@
+"""Silent ports get time to restart, and no service waits for another's."""
+
+import pytest
+from cryptography import x509
+
+from broker.clock import boottime_ms
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.workers.service_cert_harness import ServiceCertHarness
+from workers.renewal import probe, service_certs
+from workers.renewal.hook import BlockingHookWaiter
+from workers.renewal.logic import ServedCertificate
+from workers.renewal.probe_policy import BOOT_MS, CHECK_INTERVAL_MS
+
+PORTS = {f"tcp://127.0.0.1:{8440 + n}": f"s{n}" for n in range(10)}
+
+
+class Host(ServiceCertHarness):
+    """Ten services with simulated ports, which are closed until `back_ms`."""
+
+    back_ms = 0
+
+    def fetch(self, target, _name, **_options):
+        if boottime_ms() < self.back_ms:
+            return ServedCertificate(problem="Connection refused")
+        pem = (self.directory / PORTS[target] / "live" / "cert.pem").read_bytes()
+        return ServedCertificate(f"{x509.load_pem_x509_certificate(pem).serial_number:x}")
+
+    def iterate(self):
+        return self.services.maintain(self.sign_service_csr, lambda: self.renew_at)
+
+    @property
+    def verdicts(self):
+        return {report.verdict for report in self.services.list_reports()}
+
+
+@pytest.fixture
+def clock():
+    with install_fake_clock() as clock:
+        yield clock
+
+
+@pytest.fixture
+def host(clock, paths, settings, monkeypatch):
+    host = Host(paths, settings)
+    monkeypatch.setattr(probe, "fetch_served_certificate", host.fetch)
+    monkeypatch.setattr(BlockingHookWaiter, "wait", lambda _self, ms: clock.advance(ms))
+    for target, label in PORTS.items():
+        host.configure(label, probes=(target,))
+    host.iterate()
+    assert host.verdicts == {"served"}
+    clock.advance(BOOT_MS)
+    return host
+
+
+@pytest.mark.parametrize("is_timer", [False, True])
+def test_ten_closed_ports_are_reported_within_a_minute(clock, host, monkeypatch, is_timer):
+    monkeypatch.setattr(service_certs, "has_once_flag", lambda: is_timer)
+    stopped_ms, host.back_ms = boottime_ms() - CHECK_INTERVAL_MS, 2**62
+    while (delay_ms := host.iterate()) is not None and not is_timer:
+        clock.advance(delay_ms)
+    assert host.verdicts == {"waiting"}
+    assert boottime_ms() - stopped_ms < 60_000
+
+
+@pytest.mark.parametrize("is_timer", [False, True])
+def test_short_restarts_are_never_reported(clock, host, monkeypatch, is_timer):
+    monkeypatch.setattr(service_certs, "has_once_flag", lambda: is_timer)
+    for _ in range(2):
+        host.back_ms = boottime_ms() + 8_000
+        while (delay_ms := host.iterate()) is not None:
+            assert host.verdicts == {"served"}
+            clock.advance(delay_ms)
+        assert host.verdicts == {"served"}
+        clock.advance(CHECK_INTERVAL_MS)
