@@ -10,7 +10,7 @@ certificate, that certificate's hooks still have to run.
 """
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -34,7 +34,7 @@ from broker.wire.work import DryRunHookResult, InstallResult
 from workers.renewal import logic, pipeline, reusable_certificate
 from workers.renewal.client_paths import ClientPaths
 from workers.renewal.hookset import HookSet, build_hook_environment
-from workers.renewal.probe import TLSPortProber
+from workers.renewal.probe import WAIT_MS, TLSPortProber
 from workers.renewal.probe_policy import ProbePolicy, get_next_check_ms
 from workers.renewal.tls_target import TLSTarget
 from workers.shared.certificates.leaf_validation import parse_certificate
@@ -49,6 +49,9 @@ One retry is needed before it expires, and that retry may be late.
 
 RECORD_FILE = "delivery.json"
 
+SLOW_CHECK_MS = 2_000
+"""A port check that takes this long has probably run into a timeout."""
+
 ROOTS_MAX = 4
 """Maximum number of roots in a report. A node trusts at most two."""
 
@@ -58,6 +61,17 @@ class CertificateInUse(NamedTuple):
 
     serial: str
     not_after: UnixSeconds
+
+
+class _PortCheck(msgspec.Struct):
+    """One probe of each port. A port that is silent has until `deadline_ms` to come back."""
+
+    live: LiveCertificate
+    record: logic.DeploymentRecord
+    deadline_ms: int
+    started_ms: int
+    ended_ms: int = 0
+    probes: Sequence[logic.ProbeResult] = ()
 
 
 class CertificateDeployer(msgspec.Struct):
@@ -74,6 +88,8 @@ class CertificateDeployer(msgspec.Struct):
     policy: RenewalSettings
     server_name: str
     probing: ProbePolicy = ProbePolicy()
+    was_check_slow: bool = False
+    _check_ahead: _PortCheck | None = None
     _logged_damage: str = ""
     _checked_ms: int | None = None
     _restart_deadline_ms: int | None = None
@@ -197,23 +213,19 @@ class CertificateDeployer(msgspec.Struct):
         A service whose port has gone silent may only be restarting, and gets that time as well. A
         later call decides, so that the other certificates are not held up, unless `wait` is set.
         """
-        deadline_ms, self._restart_deadline_ms = self._restart_deadline_ms, None
-        if not self.policy.probe:
+        check, self._check_ahead = self._check_ahead, None
+        if check is None or not check.probes or boottime_ms() - check.ended_ms > WAIT_MS:
+            check = self._plan_port_check()
+        self._restart_deadline_ms = None
+        if check is None:
             return
-        record = self._read_deployment_record()
-        if record is None or not (deadline_ms or self._is_port_check_due(record)):
-            return
-        live = self.store.load_live_certificate()
-        if live is None or live.serial != record.serial:
-            return  # a deployment is in progress
-        deadline_ms = deadline_ms or self.prober.start_deadline_ms()
-        probes = self._probe(live, wait=False)
+        live, record, probes = check.live, check.record, check.probes or self._run_port_check(check)
         is_down = not all(probe.served_serial for probe in probes)
         if is_down and record.is_working and not self.probing.is_device:
             if wait:
                 probes = self._probe(live, wait=True)
-            elif boottime_ms() < deadline_ms:
-                self._restart_deadline_ms = deadline_ms
+            elif check.ended_ms < check.deadline_ms:
+                self._restart_deadline_ms = check.deadline_ms
                 return
         self._checked_ms = boottime_ms()
         if self._read_deployment_record() != record:
@@ -226,6 +238,26 @@ class CertificateDeployer(msgspec.Struct):
             target = self._make_target(live, "renewed", record.roll_back_to)
             seen = pipeline.Observation((), probes)
             self._conclude(target, record, seen, self.probing.slow_wait_ms)
+
+    def plan_probes_ahead(self) -> Callable[[], object] | None:
+        """Return the probes of the next `check_ports`, if it is due, for `probe.run_together`."""
+        check = self._check_ahead = self._plan_port_check()
+        return partial(self._run_port_check, check) if check else None
+
+    def _plan_port_check(self) -> _PortCheck | None:
+        record = self._read_deployment_record() if self.policy.probe else None
+        if record is None or not (self.awaits_restart or self._is_port_check_due(record)):
+            return None
+        live = self.store.load_live_certificate()
+        if live is None or live.serial != record.serial:
+            return None  # a deployment is in progress
+        deadline_ms = self._restart_deadline_ms or self.prober.start_deadline_ms()
+        return _PortCheck(live, record, deadline_ms, boottime_ms())
+
+    def _run_port_check(self, check: _PortCheck) -> Sequence[logic.ProbeResult]:
+        check.probes, check.ended_ms = self._probe(check.live, wait=False), boottime_ms()
+        self.was_check_slow = check.ended_ms - check.started_ms >= SLOW_CHECK_MS
+        return check.probes
 
     def _is_port_check_due(self, record: logic.DeploymentRecord) -> bool:
         interval_ms = self.probing.get_check_interval_ms(record, wall_clock_s(), boottime_ms())

@@ -5,7 +5,9 @@ could own the port, so text from its certificates is sanitized and truncated bef
 """
 
 import socket
+import threading
 from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -29,6 +31,7 @@ WAIT_MS: Final = 10_000
 """How long a port may keep serving the old certificate while its service reloads."""
 
 RETRY_DELAY_MS: Final = 250
+THREADS_MAX: Final = 64
 
 _refusals: Final[Refusals] = {}
 """Shared by all probers, which may be created for a single probe."""
@@ -104,8 +107,34 @@ class TLSPortProber:
             self._waiter.wait(RETRY_DELAY_MS)
 
     def probe_target(self, target: str, serial: str, name: str) -> ProbeResult:
-        self._waiter.extend_heartbeat_deadline(TARGET_TIMEOUT_MS)
+        if not isinstance(threading.current_thread(), _ProbeThread):
+            self._waiter.extend_heartbeat_deadline(TARGET_TIMEOUT_MS)
         return judge_served_certificates(target, serial, self._probe_function(target, name))
+
+
+class _ProbeThread(threading.Thread):
+    """Must not use the waiter, whose connection to the broker is not thread-safe."""
+
+
+def run_together(probes: Sequence[Callable[[], object]], waiter: HookProcessWaiter) -> None:
+    """Run probes in threads, so that their timeouts overlap. The caller repeats any that fail.
+
+    Raises:
+        WorkerShuttingDownError: A stop was requested.
+    """
+
+    def run(probe: Callable[[], object]) -> None:
+        with suppress(OSError):
+            probe()
+
+    threads = [_ProbeThread(target=run, args=(p,), daemon=True) for p in probes[:THREADS_MAX]]
+    with suppress(RuntimeError):  # the system's limit on threads
+        for thread in threads:
+            thread.start()
+    while any(thread.is_alive() for thread in threads):
+        if waiter.stopping():
+            raise WorkerShuttingDownError
+        waiter.wait(RETRY_DELAY_MS)
 
 
 def fetch_served_certificate(

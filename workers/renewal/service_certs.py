@@ -83,14 +83,17 @@ class ServiceCertManager:
         if boottime_ms() >= self._policy_due_ms or has_once_flag():
             self._renew_at, self._policy_due_ms = fetch_renew_at(), boottime_ms() + POLICY_CHECK_MS
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
-        # A timer member has no next iteration to leave work to.
-        until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
         with locks.lock_directory(self._directory, blocking=False) as acquired:
             loaded = map(self._load_if_changed, labels if acquired else ())
             services = [service for service in loaded if service and not service.is_withdrawn]
             if services and trust_stats != self._trust_stats:
                 self._trust_stats = trust_stats
                 _copy_ahead_for_shared_units(services)
+            if any(service.was_check_slow for service in services):
+                probes = [run for service in services if (run := service.plan_probes_ahead())]
+                probe.run_together(probes, self._node.waiter)
+            # A timer member has no next iteration to leave work to.
+            until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
             for service in self._iter_turns(services):
                 if until_ms is not None and boottime_ms() >= until_ms:
                     return 0

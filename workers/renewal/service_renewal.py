@@ -193,6 +193,17 @@ class ServiceRenewer:
     def awaits_restart(self) -> bool:
         return self._deployer.awaits_restart
 
+    @property
+    def was_check_slow(self) -> bool:
+        return self._deployer.was_check_slow
+
+    def plan_probes_ahead(self) -> Callable[[], object] | None:
+        """Return the routine probes that `maintain` is about to run. It reports any error."""
+        with contextlib.suppress(errors.MeshError, OSError, *PARSE_ERRORS):
+            if boottime_ms() >= self._check.due_ms and self._pending is _Request.NONE:
+                return self._deployer.plan_probes_ahead()
+        return None
+
     def copy_trust_files_ahead(self) -> None:
         """Copy changed CA and CRL files. `maintain` reloads for them, and reports any error."""
         with contextlib.suppress(errors.MeshError, OSError):

@@ -1,5 +1,7 @@
 """Silent ports get time to restart, and no service waits for another's."""
 
+import threading
+
 import pytest
 from cryptography import x509
 
@@ -18,8 +20,12 @@ class Host(ServiceCertHarness):
     """Ten services with simulated ports, which are closed until `back_ms`."""
 
     back_ms = 0
+    hang = None
 
     def fetch(self, target, _name, **_options):
+        if self.hang:
+            self.hang()
+            return ServedCertificate(problem="timed out")
         if boottime_ms() < self.back_ms:
             return ServedCertificate(problem="Connection refused")
         pem = (self.directory / PORTS[target] / "live" / "cert.pem").read_bytes()
@@ -72,3 +78,22 @@ def test_short_restarts_are_never_reported(clock, host, monkeypatch, is_timer):
             clock.advance(delay_ms)
         assert host.verdicts == {"served"}
         clock.advance(CHECK_INTERVAL_MS)
+
+
+def test_ports_that_time_out_are_probed_together(clock, host, monkeypatch):
+    monkeypatch.setattr(BlockingHookWaiter, "wait", lambda _self, _ms: None)
+    stopped_ms, elapsed, lock = boottime_ms() - CHECK_INTERVAL_MS, {}, threading.Lock()
+
+    def time_out():
+        """Move the clock to when this thread's timeouts of the iteration would be over."""
+        with lock:
+            thread = threading.current_thread()
+            elapsed[thread] = elapsed.get(thread, 0) + int(probe.TIMEOUT_S * 1000)
+            clock.advance(max(0, started_ms + elapsed[thread] - boottime_ms()))
+
+    host.hang = time_out
+    while host.verdicts != {"waiting"}:
+        started_ms = boottime_ms()
+        elapsed.clear()
+        clock.advance(host.iterate() or 0)
+    assert boottime_ms() - stopped_ms < 60_000
