@@ -636,9 +636,7 @@ def test_timeout_of_install_request_to_a_member_is_reported_as_still_installing(
     ):
         run_one_renewal_iteration(paths)
     assert broker.reported_work_results == [
-        WorkFailed(
-            "the member is still installing the certificate and will report the result later"
-        )
+        WorkFailed("the host is still installing the certificate and will report the result later")
     ]
 
 
