@@ -298,6 +298,8 @@ def _describe_service(
     label = shlex.quote(report.label)
     command = "list" if state == "waiting" else f"renew {label}"
     hint = f"certmesh cert {command}, on {host}"
+    if state == "waiting" and deployments.is_service_down(report):
+        hint = f"start it on {host}, or look in its log if it is running"
     if is_new and report.step == "probe" and not is_expired:
         # Not a command to paste, because `cert add` without its options would change the service.
         hint = (
