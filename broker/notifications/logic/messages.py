@@ -202,7 +202,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         ),
         "problem.resolved": AlertText(
             severity="info",
-            summary="the {problem} problem of {host} is resolved",
+            summary="a problem with {host} is resolved",
             many="{count} problems are resolved",
             impact="No action is needed.",
         ),
@@ -257,6 +257,8 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
 
 def get_alert_text(alert: alerts.Alert) -> AlertText:
     """Return the format strings for a single alert."""
+    if alert.event == "problem.resolved" and not alert.detail:  # an earlier primary raised it
+        return replace(TEXTS[alert.event], summary="a problem with {host} is resolved ({problem})")
     if alert.event == "renewal.recovered" and alert.step == alerts.REMOVAL_STEP:
         return replace(TEXTS[alert.event], summary="service {service} was removed from {host}")
     if alert.about.startswith(SERVICE_PREFIX) and alert.event in SERVICE_SUMMARIES:

@@ -313,6 +313,9 @@ def test_services_of_an_offline_host_are_unknown_and_alert_once(mesh: InProcessM
     assert (list_states(atlas)["wiki"], list_codes(atlas)) == ("served", [])
     let_time_pass(mesh, ROUTINE_S)
     assert list_notified_events(atlas) == [("problem.raised", "nas"), ("problem.resolved", "nas")]
+    resolved = list_notifications(atlas)[-1]
+    assert "member.offline" not in resolved.summary
+    assert "nas is offline" in resolved.detail
 
 
 def test_offline_server_is_a_problem_even_without_a_probe(mesh: InProcessMesh) -> None:
