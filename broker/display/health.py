@@ -41,7 +41,8 @@ def collect_health_problems(
 def split_remedy(problem: HealthProblem) -> tuple[str, str]:
     """Return what is wrong and what to do. Advice that ends the text is the more specific one."""
     text, remedy = problem.text, problem.remedy
-    origin = f"on {problem.node}: " if problem.node else ""
+    host = problem.subject if problem.code == ProblemCode.MEMBER_UNHEALTHY else problem.node
+    origin = f"on {host}: " if host else ""
     for ending in (f": {remedy.removeprefix(origin)}", f"; {remedy.removeprefix(origin)}"):
         if remedy and text.endswith(ending) and not re.search(_LEADS_UP, text.removesuffix(ending)):
             return text.removesuffix(ending), remedy

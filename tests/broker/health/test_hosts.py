@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
+from broker.display.health import split_remedy
 from broker.errors import NotPrimaryError
 from broker.health import findings
 from broker.health.rules import ROUTINE_S
@@ -227,3 +228,13 @@ def test_new_primary_lists_the_sites_of_a_dead_host(mesh):
     assert "app.lan:443" in str(
         mesh["birch"].ask(Service.CONSOLE, GetMember("nas"), Reply).replacement
     )
+
+
+def test_advice_for_a_members_open_site_names_the_host(mesh):
+    nas, site = mesh["nas"], "tcp://app.lan:443"
+    nas.broker.paths.settings.write_text(f'[check]\nsites = ["{site}"]\n')
+    serve(mesh)
+    nas.ask(Service.RENEWAL, ReportSites(admitting=(site,)), Reply)
+    mesh.run(40_000, until=lambda: list_codes(mesh["atlas"]))
+    [problem] = mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    assert split_remedy(problem)[1] == "on nas: certmesh doctor"
