@@ -5,6 +5,7 @@ import hashlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -370,3 +371,13 @@ def test_leave_fails_while_broker_holds_ledger_lock(
     assert member_node_paths.membership.exists()
     assert member_node_paths.ledger.exists()
     assert certmesh("leave").status == Exit.OK
+
+
+def test_question_names_the_services_that_stop_renewing(
+    member_node_paths: Paths, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (services := member_node_paths.certificates / SERVICES_DIR).mkdir()
+    (services / "wiki.json").write_bytes(msgspec.json.encode(ServiceCertificateConfig("wiki")))
+    monkeypatch.setattr("broker.cli.terminal.prompt.ask_yes_no", ask := Mock(return_value=False))
+    assert certmesh("leave").status == Exit.FAILED
+    assert "wiki" in ask.call_args.args[1]

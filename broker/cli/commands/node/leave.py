@@ -20,6 +20,8 @@ from broker.cli.node import subprocesses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
 from broker.clock import wall_clock_s
+from broker.deploy.service import list_configs
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.exit_codes import Exit
 from broker.wire.json_files import decode_json
 from broker.wire.node import GetNode, Membership, NodeEndpoint, NodeView
@@ -55,6 +57,9 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
             )
         guard.require_disabled(ctx)
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
+        if services := list_configs(ctx.paths.certificates / SERVICES_DIR):
+            labels = ", ".join(service.label for service in services)
+            question = f"Renewal will stop for these services: {labels}. {question}"
         ctx.confirm(question)
         # If the CA key is still here, the node was already removed, so skip the notification.
         notified = not ctx.paths.authority.exists() and _notify_ca_of_leave(
