@@ -129,7 +129,10 @@ def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:
     try:
         return msgspec.convert(raw, Settings, strict=True, dec_hook=_decode_duration)
     except (msgspec.ValidationError, ValueError) as error:
-        raise SettingsError(f"{source}: {error}", hint=_suggest_fix(str(error))) from None
+        reason = str(error)
+        if error.__cause__ and (found := re.fullmatch(r"(.*) - at `\$\.(\w+)`", reason)):
+            reason = f"in [{found[2]}], {found[1]}"  # from the section's own check
+        raise SettingsError(f"{source}: {reason}", hint=_suggest_fix(str(error))) from None
 
 
 def _suggest_fix(error: str) -> str:

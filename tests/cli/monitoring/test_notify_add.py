@@ -154,3 +154,10 @@ def test_added_target_gets_a_test_notification_from_a_real_broker(
     with running_console(atlas.broker, pretend_to_deliver):
         assert certmesh(*options, "notify", "add", "webhook", url).body["test"]["taken"]
         assert certmesh(*options, "notify", "test").body["targets"][0]["taken"]
+
+
+@pytest.mark.usefixtures("member_home")
+def test_refusal_of_plain_http_ends_with_its_advice(certmesh: Certmesh) -> None:
+    result = certmesh("notify", "add", "webhook", "http://hooks.invalid/x")
+    assert (result.status, "--allow-http" in result.err) == (Exit.SETTINGS, True)
+    assert "$.notify" not in result.err
