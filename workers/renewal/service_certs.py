@@ -7,7 +7,7 @@ their state is on disk.
 
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from broker.clock import boottime_ms
@@ -25,7 +25,7 @@ from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentR
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
-from workers.renewal import service_renewal
+from workers.renewal import probe, service_renewal
 from workers.renewal.hook import HookProcessWaiter
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
@@ -83,20 +83,35 @@ class ServiceCertManager:
         if boottime_ms() >= self._policy_due_ms or has_once_flag():
             self._renew_at, self._policy_due_ms = fetch_renew_at(), boottime_ms() + POLICY_CHECK_MS
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
-        # A timer member has no next iteration to leave work to.
-        until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
         with locks.lock_directory(self._directory, blocking=False) as acquired:
             loaded = map(self._load_if_changed, labels if acquired else ())
             services = [service for service in loaded if service and not service.is_withdrawn]
             if services and trust_stats != self._trust_stats:
                 self._trust_stats = trust_stats
                 _copy_ahead_for_shared_units(services)
-            for service in sorted(services, key=lambda service: service.handled_ms):
+            if any(service.was_check_slow for service in services):
+                probes = [run for service in services if (run := service.plan_probes_ahead())]
+                probe.run_together(probes, self._node.waiter)
+            # A timer member has no next iteration to leave work to.
+            until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
+            for service in self._iter_turns(services):
                 if until_ms is not None and boottime_ms() >= until_ms:
                     return 0
                 if service.maintain(issue, trust_stats, self._renew_at):
                     on_change()
-        return SOON_MS if any(service.is_waiting for service in services) else None
+        return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
+
+    def _iter_turns(
+        self, services: list[service_renewal.ServiceRenewer]
+    ) -> Iterator[service_renewal.ServiceRenewer]:
+        """Yield each service, and on a timer member again while it may be restarting."""
+        yield from sorted(services, key=lambda service: service.handled_ms)
+        waiter, until_ms = self._node.waiter, boottime_ms() + probe.WAIT_MS
+        is_last = not has_once_flag()
+        while not is_last and (services := [s for s in services if s.awaits_restart]):
+            waiter.wait(SOON_MS)
+            is_last = boottime_ms() >= until_ms or waiter.stopping()
+            yield from services
 
     def list_reports(self) -> tuple[DeploymentReport, ...]:
         """Return each service's state. Above the limit, those that need attention come first."""

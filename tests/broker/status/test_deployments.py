@@ -313,6 +313,9 @@ def test_services_of_an_offline_host_are_unknown_and_alert_once(mesh: InProcessM
     assert (list_states(atlas)["wiki"], list_codes(atlas)) == ("served", [])
     let_time_pass(mesh, ROUTINE_S)
     assert list_notified_events(atlas) == [("problem.raised", "nas"), ("problem.resolved", "nas")]
+    resolved = list_notifications(atlas)[-1]
+    assert "member.offline" not in resolved.summary
+    assert "nas is offline" in resolved.detail
 
 
 def test_offline_server_is_a_problem_even_without_a_probe(mesh: InProcessMesh) -> None:
@@ -351,6 +354,16 @@ def test_new_site_has_time_to_be_configured(mesh: InProcessMesh) -> None:
     assert list_notified_events(mesh["atlas"]) == [("served.mismatch", "nas")]
 
 
+def test_new_site_behind_another_sites_port_has_time_to_be_configured(mesh: InProcessMesh) -> None:
+    report(mesh, DeploymentReport("wiki", "unknown", "issue", "its names await approval"))
+    advance_clock_and_check_alerts(mesh, ROUTINE_S * 1000)
+    report(mesh, replace(fail(issue(mesh), "probe"), serial="", not_after=None))
+    assert list_notifications(mesh["atlas"]) == []
+    assert "cert add wiki" in list_warnings(mesh["atlas"])[0]
+    advance_clock_and_check_alerts(mesh, ROUTINE_S * 1000)
+    assert list_notified_events(mesh["atlas"]) == [("served.mismatch", "nas")]
+
+
 def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
     atlas, deployed = mesh["atlas"], issue(mesh)
     down = replace(deployed, state="installed", step="probe", detail="the port is closed")
@@ -359,6 +372,7 @@ def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
         report(mesh, state)
         advance_clock_and_check_alerts(mesh, ROUTINE_S * 600)
     assert list_notified_events(atlas) == [("served.mismatch", "nas")]
+    assert "start it on nas" in list_warnings(atlas)[0]
     assert "timed out" in list_notifications(atlas)[0].detail
     report(mesh, deployed)
     assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
@@ -434,13 +448,19 @@ def test_service_whose_grant_was_lost_fails_until_it_is_granted_again(mesh: InPr
     assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
 
 
-def test_removed_service_stops_failing_without_a_recovery(mesh: InProcessMesh) -> None:
+@pytest.mark.parametrize("revokes", [False, True])
+def test_removing_a_service_closes_its_alert(mesh: InProcessMesh, *, revokes: bool) -> None:
     atlas = mesh["atlas"]
-    report(mesh, fail(issue(mesh)))
+    report(mesh, deployed := issue(mesh))
+    report(mesh, fail(deployed, "probe"))
+    if revokes:
+        atlas.ask(Service.CONSOLE, RevokeGuest("wiki", "moved", "ann"), Ack)
+        run_notification_checks(mesh)
     report(mesh)
     assert (list_states(atlas), list_warnings(atlas)) == ({}, [])
-    assert list_notified_events(atlas) == [("hook.failed", "nas")]
-    assert atlas.broker.ledger.count_alerts("hook.failed") == 0
+    assert list_notified_events(atlas) == [("served.mismatch", "nas"), ("renewal.recovered", "nas")]
+    assert "removed" in list_notifications(atlas)[-1].summary
+    assert atlas.broker.ledger.count_alerts("served.mismatch") == 0
 
 
 def test_report_does_not_affect_the_service_of_another_member(mesh: InProcessMesh) -> None:
@@ -600,3 +620,13 @@ def test_service_that_flaps_beyond_the_rate_limit_ends_as_recovered(mesh: InProc
     let_time_pass(mesh, WINDOW_MS // 1000)
     events = [n.event for n in list_notifications(mesh["atlas"]) if "wiki" in n.key]
     assert events[-2:] == ["hook.failed", "renewal.recovered"]
+
+
+def test_open_alert_is_sent_once_the_rate_limit_allows(mesh: InProcessMesh) -> None:
+    sites = [issue(mesh, label=f"s{n}") for n in range(INDIVIDUAL_MAX + 2)]
+    for count in range(len(sites) + 1):
+        report(mesh, *(fail(site, "probe") for site in sites[:count]), *sites[count:])
+    assert len(list_notifications(mesh["atlas"])) == len(sites) - 1
+    let_time_pass(mesh, WINDOW_MS // 1000)
+    sent = [n.key for n in list_notifications(mesh["atlas"]) if n.event == "served.mismatch"]
+    assert [key.rpartition(":")[2] for key in sent] == [site.label for site in sites]
