@@ -142,7 +142,7 @@ def test_peer_offset_over_one_day_blocks_issuance(members: int) -> None:
     )
     assert skew is not None
     assert skew.blocks_issuance
-    assert f"{members} members" in skew.reason
+    assert f"{members} hosts" in skew.reason
 
 
 def test_clock_offset_from_a_single_peer_does_not_block_issuance() -> None:

@@ -113,9 +113,9 @@ def test_clock_wrong_since_startup_is_detected_from_member_clocks(make_mesh: Mak
         presence.store_latest_heartbeat(
             member_id, MemberPresence(wall_clock_s(), "", "unknown", 0, -400 * DAY_S)
         )
-    with pytest.raises(ClockSkewError, match="ahead of 2 members"):
+    with pytest.raises(ClockSkewError, match="ahead of 2 hosts"):
         _join_with_totp(mesh, "nas")
-    assert "ahead of 2 members" in _get_status_warnings(mesh)
+    assert "ahead of 2 hosts" in _get_status_warnings(mesh)
 
 
 def test_clock_jump_is_accepted_when_member_heartbeats_agree(make_mesh: MakeMesh) -> None:

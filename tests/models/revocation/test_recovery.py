@@ -103,7 +103,7 @@ def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Clu
         KINDS["member"].obtain(cluster.primary(), dora, generate_key())
     (review,) = list_reviews(cluster)
     assert review.kind == "rollback"
-    assert "revoked again: member dora, guest phone" in review.said
+    assert "revoked again: host dora, device phone" in review.said
     assert ("revocation.recovered", "atlas") in list_notified_events(cluster.primary())
     assert any("rolled back to an earlier state; revocations" in w for w in list_warnings(cluster))
 
@@ -237,7 +237,7 @@ def test_guest_revoked_after_backup_cannot_use_acme_after_restore(
     with pytest.raises(MeshError, match="revoked"):
         KINDS["acme"].obtain(cluster.primary(), proxy, generate_key())
     (review,) = list_reviews(cluster)
-    assert (review.kind, "guest proxy" in review.said) == ("recovered", True)
+    assert (review.kind, "device proxy" in review.said) == ("recovered", True)
 
 
 @pytest.mark.long

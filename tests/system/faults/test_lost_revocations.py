@@ -121,13 +121,13 @@ def test_revocations_survive_snapshot_rollback_and_restore_from_an_older_backup(
     snapshot.rename(runner.home("atlas"))
     reviews = start_and_await_recovery(runner, "atlas", serials)
     assert "atlas was rolled back" in reviews
-    assert "revoked again: member birch, guest phone" in reviews
+    assert "revoked again: host birch, device phone" in reviews
 
     runner.destroy_machine("atlas")
     restore = ("backup", "restore", "usb/home.cmbackup", "--kit-file", "safe/kit.txt", "--yes")
     runner.run("new", "certmesh", *restore)
     reviews = start_and_await_recovery(runner, "new", serials)
-    assert "revoked again: member birch, guest phone" in reviews
+    assert "revoked again: host birch, device phone" in reviews
 
     # The restored ledger has never heard of the tablet.
     refused = runner.run_command_unchecked("new", "certmesh", "guest", "revoke", "tablet", "--yes")
