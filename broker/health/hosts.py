@@ -117,7 +117,8 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         member, report = node.ledger.member(member_id), node.deployments.get_host(member_id)
         if member is None or member.state != "active" or presence.is_offline(node, member, now):
             continue
-        text = replace_unprintable("; ".join(problem.text for problem in report.problems), " ")
+        *first, last = (replace_unprintable(problem.text, " ") for problem in report.problems)
+        text = "; ".join((*(one.removesuffix(": certmesh doctor") for one in first), last))
         yield Finding(
             Code.MEMBER_UNHEALTHY,
             f"on {member.host}: {text}",

@@ -8,6 +8,7 @@ member was called at issuance, and may belong to another machine by now.
 """
 
 from collections.abc import Mapping
+from typing import NoReturn
 
 from broker import errors
 from broker.core.batch import Batch
@@ -333,17 +334,19 @@ def _check_peer_not_revoked(node: NodeState, peer: AuthenticatedPeer) -> None:
     bundle = node.mesh_view.bundle
     revoked_serials = bundle.revoked_serials if bundle is not None else ()
     if peer.serial in revoked_serials or peer.serial in node.mesh_view.revocations.omitted:
-        raise errors.RevokedError(
-            f"{peer.host} was revoked", hint="run certmesh member list on the CA"
-        )
+        _reject_as_revoked(node, peer)
     if bundle is not None and peer.serial in bundle.outgrown_serials:
         raise _make_certificate_revoked_error(peer.host)
     if node.get_mesh_row() is not None:
         _check_not_revoked_in_roster(node, peer)
     if revocations.is_member_revoked(peer.member_id, bundle, node.mesh_view.revocations):
-        raise errors.RevokedError(
-            f"{peer.host} was revoked", hint="run certmesh member list on the CA"
-        )
+        _reject_as_revoked(node, peer)
+
+
+def _reject_as_revoked(node: NodeState, peer: AuthenticatedPeer) -> NoReturn:
+    if node.get_mesh_row() is not None:  # the roster also knows whether the name has a new owner
+        _reject_revoked_member(node, node.ledger.member(peer.member_id))
+    raise errors.RevokedError(f"{peer.host} was revoked", hint="run certmesh member list on the CA")
 
 
 def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> None:

@@ -10,6 +10,7 @@ from broker.errors import NotPrimaryError, RevokedError, WithheldError
 from broker.node.state import Rejection
 from broker.wire.base import Ack
 from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
+from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan, HelloAnswer, KeyHolderProbe
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import (
@@ -144,3 +145,17 @@ def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProc
     warning = get_node_status(lost).warnings[0]
     assert "on the primary, run certmesh invite create cedar-2," in warning
     assert "--rejoin" not in warning
+
+
+@pytest.mark.long
+def test_replaced_primary_is_not_told_to_evict_its_replacement(mesh: InProcessMesh) -> None:
+    lost = mesh["atlas"]
+    plan = lost.ask(Service.FAILOVER, GetFailoverPlan(), FailoverPlan)
+    stop_primary_and_await_failover(mesh)
+    mesh.primary().ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    mesh.join("atlas", 9, rejoin=True)
+    mesh.run(2_000)
+    probe = KeyHolderProbe(peer=lost.peer, claim=plan.claim, gossip=plan.gossip)
+    with pytest.raises(RevokedError) as raised:
+        mesh["birch"].ask(Service.GATEWAY, probe, HelloAnswer)
+    assert raised.value.reason == "member.name_taken"

@@ -86,7 +86,8 @@ def test_address_is_blocked_before_its_first_sign_in(real_broker, certmesh):
     assert certmesh("login", "revoke", login.ALICE, "--also=phone-alice", "--yes").status == Exit.OK
     with pytest.raises(ForbiddenError):
         login.sign_in(real_broker)
-    assert certmesh("login", "revoke", login.ALICE, "--yes").status == Exit.OK
+    again = certmesh("login", "revoke", login.ALICE, "--yes")
+    assert (again.status, "no known account" in again.err) == (Exit.OK, True)
 
 
 def test_name_without_an_address_may_still_sign_in(real_broker, certmesh):

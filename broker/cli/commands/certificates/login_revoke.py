@@ -66,7 +66,7 @@ def revoke(
     api = ctx.create_api_client()
     view = _list_access(api, person)
     names = {person.lower() if "@" in person else person, person, *also}
-    found = [*view.access, *_list_sign_ins(ctx, view, person, names)]
+    found = [*view.access, *_list_sign_ins(view, person, names)]
     if unknown := set(keep) - {one.name for one in found}:
         raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
     found = [one for one in found if one.name not in keep]
@@ -86,14 +86,15 @@ def revoke(
         results = [_try_end(ctx, api, one, reason) for one in chosen]
         groups = map(_get_group, chosen) if chosen else _VERIFIERS
         verifiers = dict.fromkeys(one for group in groups for one in _VERIFIERS[group])
-        reporter = enforcement.Report(ctx, wait.ms, has_match=bool(chosen), keep=keep)
+        blind = sum(one["code"] == ProblemCode.LOGIN_BLOCK_UNMATCHED for one in ctx.screen.problems)
+        reporter = enforcement.Report(ctx, wait.ms, has_match=len(chosen) > blind, keep=keep)
         report = reporter.finish(verifiers, person)
         parts = report["enforcement"]
         remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
         ctx.screen.print_note("open SSH sessions and connections are not ended")
         repeated = [one for one in chosen if one.what == "person" and one.name in view.blocked]
         payload |= report | {"changed": sum(results) > len(repeated)}
-        if remains or not all(results):
+        if status != Exit.OK or remains or not all(results):
             status = Exit.ATTENTION
         elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
             status = Exit.WAITING
@@ -113,14 +114,13 @@ def _list_access(api: APIClient, person: str) -> AccessView:
         ) from None
 
 
-def _list_sign_ins(ctx: CLIContext, view: AccessView, person: str, names: set[str]) -> list[Access]:
+def _list_sign_ins(view: AccessView, person: str, names: set[str]) -> list[Access]:
     """Return the named people who hold no certificate: they are blocked, or have not signed in."""
     labels, address = [label for label in view.blocked if label in names], person.lower()
     known = (one.name for one in view.access if one.what in {"person", "service"})
     is_unknown = address not in {*view.blocked, *known}
     # An address that matches nothing at all is more likely a typing error.
     if view.has_sign_in and view.access and is_unknown and "@" in address:
-        ctx.screen.print_note(f"no sign-in has the label {address}; check that this is the address")
         labels.append(address)
     return [Access("person", label, f"login block {shlex.quote(label)}") for label in labels]
 
@@ -214,8 +214,12 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
     """Return whether the revocation covers all of this access."""
     match _get_group(access):
         case "login":
-            hosts = api.call(BlockPerson(access.name, reason, force=True)).hosts
-            enforcement.note_lost_certificates(ctx, hosts.restored_at)
+            blocked = api.call(BlockPerson(access.name, reason, force=True))
+            enforcement.note_lost_certificates(ctx, blocked.hosts.restored_at)
+            if blocked.accounts == ():
+                ctx.screen.print_note(f"{access.name} is blocked")
+                ssh_revoke.warn_of_unmatched_block(ctx, access.name)
+                return False
         case "ssh":
             answer = api.call(RevokeSSHUser(access.name, reason=reason))
             ssh_revoke.report_omissions(ctx, answer, access.name)
