@@ -6,6 +6,7 @@ have in a merge; see `broker.replication.withdrawals`.
 """
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from broker.authority import reviews
 from broker.authority.revocation import (
@@ -13,12 +14,14 @@ from broker.authority.revocation import (
     record_revocation,
     revoke_certificates_best_effort,
 )
-from broker.core.batch import Batch
+from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.ledger import Ledger
 from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.node.logic.revocations import RevocationEvidence
 from broker.node.state import NodeState
+from broker.pki import ssh_identities
 from broker.wire import facts
+from broker.wire.login import LIFETIME_S_MAX
 from broker.wire.signed_statements import JournalHeadPosition
 
 
@@ -44,6 +47,24 @@ def reconcile(
         elif isinstance(fact, facts.AccountDeactivated):
             _revoke_unseen_orders(ledger, batch, head, fact.account_id)
     return _remove_standbys(node, batch, head, evidence.key_holders[head])
+
+
+def extend_blocks(node: NodeState, batch: Batch) -> None:
+    """After a restore or a rollback, make each open block cover all certificates up to now.
+
+    The lost entries may have lifted the block and signed the person in.
+    """
+    ledger, restored_at = node.ledger, node.restored_at()
+    if restored_at is None or restored_at + LIFETIME_S_MAX < batch.now:
+        return
+    for label in ledger.list_blocked_labels():
+        last = max(ledger.list_login_blocks(label), key=lambda block: block.last_serial)
+        if ssh_identities.get_serial_time(last.last_serial) < min(restored_at, batch.now):
+            key_id = ssh_identities.make_login_key_id(label)
+            serial = ssh_identities.choose_readmitted_serial(key_id, batch.now, (), 0xFF)
+            fact = facts.PersonBlocked(label, last.person_id, serial, last.reason)
+            with suppress(StandbyTooOldError):
+                record_revocation(ledger, batch, fact, "restore")
 
 
 def _had_seen(head: JournalHeadPosition, record: HistoryRecord) -> bool:

@@ -85,6 +85,7 @@ def apply_evidence(
     serials = {key: at for key, at in missing.items() if revocations.is_serial_revocation_key(key)}
     descriptions += _revoke_serials_and_holders(node, batch, serials, step, evidence, reason, now)
     descriptions += lost_history.reconcile(node, batch, evidence, batch.facts[start:])
+    lost_history.extend_blocks(node, batch)
     if postponed := set(later) - memory.omitted.keys():
         descriptions.append(f"{len(postponed)} more item(s), which follow in the audit log")
     if later:

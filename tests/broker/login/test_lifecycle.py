@@ -1,6 +1,7 @@
 """Sign-in through failovers, merges, restores, rollbacks, upgrades, and on PostgreSQL."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -206,10 +207,15 @@ def test_block_outlives_the_journal_that_recorded_it(members: Cluster, event: st
 
 
 @pytest.mark.parametrize("event", ["restore", "rollback"])
-def test_recovered_block_does_not_hide_a_later_sign_in(members: Cluster, event: str) -> None:
+@pytest.mark.parametrize("source", ["backup", "members"])
+def test_block_that_returns_covers_later_sign_ins(
+    members: Cluster, event: str, source: str
+) -> None:
     atlas = members["atlas"]
-    backup, roll_back = take_backup(atlas.broker), members.take_snapshot("atlas")
     sign_in(atlas)
+    if source == "backup":
+        block(atlas)
+    backup, roll_back = take_backup(atlas.broker), members.take_snapshot("atlas")
     block(atlas)
     members.settle()
     unblock(atlas)
@@ -222,11 +228,32 @@ def test_recovered_block_does_not_hide_a_later_sign_in(members: Cluster, event: 
     members.settle()
 
     atlas = members["atlas"]
-    found = atlas.ask(Service.CONSOLE, ListAccess("alice"), AccessView).access
-    assert [one.name for one in found] == [ALICE]
-    assert [block(atlas).changed, block(atlas).changed] == [True, False]
-    members.settle()
+    assert atlas.ask(Service.CONSOLE, ListAccess("alice"), AccessView).blocked == (ALICE,)
     assert is_refused(get_trust(members["cedar"]).users, lost)
+    unblock(atlas)
+    members.settle()
+    assert not is_refused(get_trust(members["cedar"]).users, sign_in(atlas))
+
+
+def test_block_recovered_after_a_failover_can_be_repeated(home: Path) -> None:
+    with install_fake_clock() as clock, closing(Cluster.create(home, clock, standby=True)) as mesh:
+        atlas, birch = mesh["atlas"], mesh["birch"]
+        enable(atlas)
+        mesh.settle()
+        birch.down = True
+        sign_in(atlas)
+        block(atlas)
+        unblock(atlas)
+        lost = sign_in(atlas)
+        mesh.settle()
+        atlas.down, birch.down = True, False
+        birch.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+        mesh.settle()
+        found = birch.ask(Service.CONSOLE, ListAccess("alice"), AccessView).access
+        assert [one.name for one in found] == [ALICE]
+        assert [block(birch).changed, block(birch).changed] == [True, False]
+        mesh.settle()
+        assert is_refused(get_trust(mesh["cedar"]).users, lost)
 
 
 def test_block_outlives_a_rollover_that_sign_ins_do_not_delay(members: Cluster) -> None:
