@@ -21,7 +21,6 @@ from broker.node.state import NodeState
 from broker.policy.names import make_mesh_internal_domain, make_tls_server_name
 from broker.settings.advertised_addresses import choose_advertised_addresses, split_host_and_port
 from broker.settings.sections import Settings
-from broker.units import UnixSeconds
 from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
@@ -36,8 +35,7 @@ REJECTION_AUDIT_QUOTA = RateQuota(10, 30 * 60_000)
 UNAUTHENTICATED_AUDIT_QUOTA = RateQuota(100, 10_000)
 """Shared quota of rejection audit rows for unauthenticated clients, which can use many
 addresses."""
-REMOTE_REJOIN_HINT = "certmesh leave --force, then certmesh join INVITE"
-"""Commands for a remote host to rejoin. Its release may not support `join --again`."""
+REMOTE_REJOIN_HINT = "certmesh join --again INVITE (if it lacks --again, leave the mesh first)"
 UNKNOWN_PEERS_MAX = 64
 UNKNOWN_PEER_TTL_S = 300
 """How long an unknown peer is listed. An active one sends a heartbeat every few seconds."""
@@ -165,7 +163,7 @@ def _record_missing_from_roster(node: NodeState, caller: Caller, peer: Authentic
         del node.unknown_peers[next(iter(node.unknown_peers))]
 
 
-def list_missing_from_roster(node: NodeState, now: UnixSeconds) -> tuple[str, ...]:
+def list_missing_from_roster(node: NodeState, now: int) -> tuple[str, ...]:
     """Return the hosts that recently connected with a certificate missing from the roster.
 
     The most recent is last. Hosts that a split-brain merge has since added, even as revoked, are

@@ -14,6 +14,7 @@ from broker.core.handler import handler
 from broker.errors import ConflictError, NotFoundError
 from broker.ledger.roster_queries import NEVER
 from broker.ledger.rows import CertificateRow, MemberRow
+from broker.node import peer_auth
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.replication.long_poll import count_live_and_caught_up_standbys
 from broker.roster import replacement
@@ -61,6 +62,7 @@ def get_revocation_propagation(
     lacking = _list_active_host_names(
         roster, (member_id for member_id in coverage.lacking if member_id not in excluded)
     )
+    lacking = (*peer_auth.list_missing_from_roster(roster.node, now), *lacking)[:HOSTS_MAX]
     offline = islice(
         (member_id for member_id in coverage.away if member_id not in excluded), OFFLINE_SCAN_MAX
     )

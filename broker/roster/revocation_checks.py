@@ -8,6 +8,7 @@ from broker.authority import crl, ssh_trust, trust
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.node import peer_auth
 from broker.node.logic import revocations
 from broker.node.presence import compute_heartbeat_timeout_s, has_reported_since
 from broker.node.state import NodeState
@@ -132,6 +133,7 @@ def list_checking_nodes(
         for member_id, host in ledger.list_active_member_ids_and_hosts()
         if host not in known and not has_reported_since(node, member_id, since)
     )
+    unreported += peer_auth.list_missing_from_roster(node, caller.now)
     return wire.CheckingNodesView(
         crls.number if crls and is_current else None,
         tuple(nodes[: wire.CHECKING_NODES_MAX]),

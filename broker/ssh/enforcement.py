@@ -3,7 +3,7 @@
 from typing import Literal, NamedTuple
 
 from broker.authority.ssh_rollover import get_member_ssh_status_report
-from broker.node import duties
+from broker.node import duties, peer_auth
 from broker.node.presence import (
     compute_possibly_online_timeout_s,
     is_silent_since_restore,
@@ -33,7 +33,8 @@ def summarize(
 
     For the usage `host`, group them by whether their ssh client has been given such a host KRL.
     """
-    hosts: dict[_State, list[str]] = {}
+    # A host that a restore has lost receives no revocations.
+    hosts: dict[_State, list[str]] = {"lacking": [*peer_auth.list_missing_from_roster(node, now)]}
     timeout_s = compute_possibly_online_timeout_s(node)
     unreported = {row.host for row in list_unreported_key_holders(node)}
     since = node.restored_at()

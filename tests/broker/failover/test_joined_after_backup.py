@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from broker.wire.enforcement import EnforcementView, GetEnforcement
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
@@ -43,7 +45,11 @@ def test_restored_primary_and_host_that_joined_after_the_backup_both_show_a_warn
     (named,) = (
         text for text in get_node_status(atlas).warnings if "certmesh invite create dune" in text
     )
-    assert "--again" not in named, "dune may run an older release without --again"
+    assert "join --again" in named, "leave refuses while SSH is enabled"
+    reach = atlas.ask(Service.CONSOLE, GetEnforcement(), EnforcementView)
+    proxies = atlas.ask(Service.CONSOLE, ListCheckingNodes(), CheckingNodesView)
+    assert "dune" in set(reach.nodes.lacking) & set(proxies.unreported)
+    assert reach.ssh.lacking == reach.ssh_clients.lacking == ("dune",)
     assert not any("invite create cedar" in text for text in get_node_status(atlas).warnings)
     warning = get_node_status(mesh["dune"]).warnings[0]
     assert "this host was removed from the mesh" in warning
