@@ -129,7 +129,7 @@ def test_guests_beyond_the_limit_cause_a_warning_until_a_backup_has_them(
         atlas = restore_node_from_backup(mesh, backup, atlas.broker.creation.recovery)
         run_until_restored_node_is_primary(mesh, atlas, 600_000)
         view = atlas.ask(Service.CONSOLE, ListMergeConflictReviews(), MergeConflictListView)
-        assert "not all certificates, guests" in str(view.reviews)
+        assert "not all certificates, devices" in str(view.reviews)
     else:
         take_backup(atlas.broker)
         assert list_warnings(atlas) == [serials]
