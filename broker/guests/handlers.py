@@ -86,7 +86,7 @@ def get_guest(
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
         probes=describe_guest_probe_statuses(guests, guest, caller.now),
-        restored_at=_find_restore_that_may_have_lost_certs(guests, guest, caller.now),
+        restored_at=_find_restore_that_may_have_lost_certs(guests, caller.now),
         follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
     )
 
@@ -100,11 +100,14 @@ def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundErro
 
 
 def _find_restore_that_may_have_lost_certs(
-    guests: GuestState, guest: GuestRow, now: UnixSeconds
+    guests: GuestState, now: UnixSeconds
 ) -> UnixSeconds | None:
-    """Return the time of a restore that may have lost a still valid certificate of this guest."""
+    """Return the time of a restore that may have lost a certificate that is still valid.
+
+    This also concerns a newer guest, which may have taken the label of a lost one.
+    """
     at = guests.node.restored_at()
-    is_relevant = at is not None and guest.created_at <= at and now <= at + GUEST_LIFETIME_S_MAX
+    is_relevant = at is not None and now <= at + GUEST_LIFETIME_S_MAX
     return at if is_relevant else None
 
 

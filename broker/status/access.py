@@ -59,6 +59,7 @@ def list_access(
         searched,
         tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
         has_sign_in=roster.ledger.get_login_config() is not None,
+        restored_at=roster.node.restored_at(),
     )
 
 

@@ -2,6 +2,7 @@
 
 import re
 
+from broker.units import UnixSeconds
 from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply
@@ -66,7 +67,8 @@ class Access(Body, frozen=True):
 class AccessView(Reply, frozen=True, tag="access-view"):
     """Up to 200 entries. `unmerged` are absent former primaries, which may have granted more.
 
-    `blocked` are the matching people who are blocked already.
+    `blocked` are the matching people who are blocked already. `restored_at` is the time of a
+    restore, which may have lost devices.
     """
 
     access: tuple[Access, ...]
@@ -74,6 +76,7 @@ class AccessView(Reply, frozen=True, tag="access-view"):
     searched: tuple[ids.Text, ...] = ()
     blocked: tuple[ids.Text, ...] = ()
     has_sign_in: bool = False
+    restored_at: UnixSeconds | None = None
 
 
 class EnforcementReport(Body, frozen=True):

@@ -140,7 +140,7 @@ class GuestProbe(Body, frozen=True):
 class GuestView(Reply, frozen=True, tag="guest-view"):
     """One guest with its certificates and its ACME clients, newest first.
 
-    `restored_at` is set if the CA was since restored, so that certificates may be missing.
+    `restored_at` is set if the CA was restored, so that certificates may be missing.
     `follows_policy` means that this is a service whose lifetime changes with the policy's.
     """
 

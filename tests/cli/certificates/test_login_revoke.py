@@ -4,7 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
+from broker.clock import wall_clock_s
 from broker.errors import ForbiddenError, MalformedMessageError
+from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
 from tests.support.login import helpers as login
@@ -123,3 +125,14 @@ def test_account_that_used_the_address_is_not_blocked_unasked(real_broker, certm
     assert certmesh(*revoke, "--also", other).status == Exit.OK
     certmesh("login", "unblock", other, "--yes")
     assert login.block(real_broker, other, dry_run=True).changed
+
+
+@pytest.mark.parametrize("group", ["login", "guest"])
+def test_device_added_since_a_restore_may_have_a_lost_namesake(
+    real_broker, certmesh, monkeypatch, group
+):
+    issue(real_broker, "tablet")
+    monkeypatch.setattr(NodeState, "restored_at", lambda _: wall_clock_s() - 3_600)
+    done = certmesh(group, "revoke", "tablet", "--yes")
+    assert done.err.count("cert revoke FILE") == 1
+    assert "all its certificates" not in done.out

@@ -21,7 +21,7 @@ from broker.display.duration import Duration
 from broker.errors import ConflictError, MalformedMessageError, MeshError, NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.wire.enforcement import Access, AccessView, ListAccess
-from broker.wire.guests import GetGuest, RevokeGuest
+from broker.wire.guests import RevokeGuest
 from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
 from broker.wire.ssh import RevokeSSHUser
@@ -98,6 +98,7 @@ def revoke(
             status = Exit.ATTENTION
         elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
             status = Exit.WAITING
+    enforcement.note_lost_certificates(ctx, view.restored_at)
     if ctx.json:
         ctx.screen.print_json("login-revoke", payload)
     return status
@@ -215,7 +216,6 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
     match _get_group(access):
         case "login":
             blocked = api.call(BlockPerson(access.name, reason, force=True))
-            enforcement.note_lost_certificates(ctx, blocked.hosts.restored_at)
             if blocked.accounts == ():
                 ctx.screen.print_note(f"{access.name} is blocked")
                 ssh_revoke.warn_of_unmatched_block(ctx, access.name)
@@ -225,9 +225,7 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
             ssh_revoke.report_omissions(ctx, answer, access.name)
             return answer.covers_keys
         case "guest":
-            restored_at = api.call(GetGuest(access.name)).restored_at
             api.call(RevokeGuest(access.name, reason))
-            enforcement.note_lost_certificates(ctx, restored_at)
         case _:
             api.call(RevokeToken(access.name))
     return True

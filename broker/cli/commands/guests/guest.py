@@ -540,6 +540,8 @@ def revoke(
     api = ctx.create_api_client()
     # Fail before prompting.
     view = api.call(GetGuest(label))
+    if view.restored_at is not None and not (serial or account):
+        target = f"{label} and its known certificates"
     if account and not any(client.account_id for client in view.clients):
         # An older release would ignore the account and revoke the whole guest.
         raise NotFoundError(

@@ -519,6 +519,6 @@ def _print_note_if_hostname_differs(ctx: CLIContext, host: str) -> None:
     machine = derive_node_name_from_hostname()
     if machine not in (host, host.partition(".")[0]):
         ctx.screen.print_note(
-            f"this machine's hostname is {machine}, but its mesh name is {host}; to change that, "
-            f"run on the primary: certmesh member rename {host} {machine}"
+            f"this machine's hostname is {machine}, but its mesh name is {host}; if no other host "
+            f"has that name, you can run on the primary: certmesh member rename {host} {machine}"
         )
