@@ -109,3 +109,11 @@ def test_guest_revoke_after_a_restore_says_that_certificates_may_be_missing(
     console.answer("GET", "/v1/guests/printer", replace(PRINTER_VIEW, restored_at=BEGAN))
     console.answer("POST", "/v1/guests/printer/revoke", Ack())
     assert "cert revoke FILE" in certmesh("--yes", "guest", "revoke", "printer").err
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_unknown_serial_is_not_reported_as_enforced(certmesh):
+    for _ in range(2):
+        done = certmesh("cert", "revoke", "79" * 16, "--yes")
+        assert (done.status, "cannot tell" in done.err) == (Exit.OK, True)
+        assert "enforced by" not in done.out

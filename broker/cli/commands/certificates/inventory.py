@@ -25,6 +25,7 @@ from broker.runtime.exit_codes import Exit
 from broker.wire import inventory
 from broker.wire.guests import get_service_name
 from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
 
 ROUTE = "/v1/certificates"
 SERIAL_DIGITS_MIN = 12
@@ -156,7 +157,7 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
         )
         if not dry_run:
             _print_revocation_follow_up_notes(ctx, result, compromised=compromised)
-    details = {} if dry_run else _report_enforcement(ctx, serial, result)
+    details = {} if dry_run else _report_enforcement(ctx, serial, result, has_file=bool(der))
     if ctx.json:
         details |= to_json_value(result) if result is not None else {}
         changed = result is not None and not dry_run
@@ -174,7 +175,7 @@ def _reject_bare_service(ctx: CLIContext, target: str) -> None:
 
 
 def _report_enforcement(
-    ctx: CLIContext, serial: str, result: inventory.CertificateRevocation | None
+    ctx: CLIContext, serial: str, result: inventory.CertificateRevocation | None, *, has_file: bool
 ) -> dict[str, Any]:
     entries = [result.certificate, *result.same_key] if result else []
     if result is None:  # it was revoked before
@@ -186,7 +187,16 @@ def _report_enforcement(
             ]
     kinds = [kind for kind in inventory.HolderKind if any(one.kind == kind for one in entries)]
     verifiers = dict.fromkeys(one for kind in kinds for one in enforcement.list_verifiers(kind))
-    return enforcement.Report(ctx).finish(verifiers, entries[0].holder if entries else "")
+    is_unmatched = kinds == [inventory.HolderKind.UNKNOWN] and not has_file
+    if is_unmatched:
+        ctx.screen.warn(
+            ProblemCode.ACCESS_NOT_FOUND,
+            "the CA cannot tell whether any certificate has this serial, so check that its client "
+            "is now refused; the serialNumber in a certificate's subject is a different value",
+            serial,
+        )
+    report = enforcement.Report(ctx, has_match=not is_unmatched)
+    return report.finish(verifiers, entries[0].holder if entries else "")
 
 
 def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
