@@ -82,7 +82,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     empty. `roots` are the pins of the roots in the chain file, the certificate's own root first.
     `damage` describes a problem with the latest version on disk, which calls for a new certificate.
     `issuing` is the intermediate certificate in the chain file. `deployments` lists the node's
-    service certificates.
+    service certificates, and is None from a worker that does not monitor them.
     """
 
     present: bool
@@ -95,7 +95,7 @@ class ReportOwnCertificate(Request, frozen=True, tag="note-own-certificate"):
     damage: Text = ""
     issuing: DER = b""
     ssh: SSHHostReport | None = None
-    deployments: DeploymentReports = ()
+    deployments: DeploymentReports | None = ()
 
 
 class StartRekey(Request, frozen=True, tag="start-rekey"):

@@ -6,6 +6,7 @@ the same certificate.
 """
 
 import select
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -80,6 +81,8 @@ class LocalRenewalRunner(msgspec.Struct):
         report_after_ms: If a pushed installation takes longer, its result is also sent to the
             primary in a separate request.
         services: Manages this node's service certificates.
+        is_monitor: Whether this worker monitors them. Another knows only their saved state, which
+            is out of date while the disk is full.
     """
 
     ctx: WorkerContext
@@ -91,6 +94,7 @@ class LocalRenewalRunner(msgspec.Struct):
     call_ms: int
     report_after_ms: int = REPORT_AFTER_MS
     services: ServiceCertManager | None = None
+    is_monitor: Callable[[], bool] = lambda: True
     _reported: tuple[ReportOwnCertificate, str] | None = None
     _peers: "PeerSession | None" = None
     _ssh: "SSHHostMaintainer | None" = None
@@ -141,7 +145,8 @@ class LocalRenewalRunner(msgspec.Struct):
     def _report_to_broker(self, *, if_changed: bool = False) -> bool:
         report = self.deployer.build_deployment_report()
         if self.services is not None:
-            report = msgspec.structs.replace(report, deployments=self.services.list_reports())
+            services = self.services.list_reports() if self.is_monitor() else None
+            report = msgspec.structs.replace(report, deployments=services)
         if self.ctx.settings.ssh.enabled:
             report = msgspec.structs.replace(
                 report, ssh=self._ssh.report if self._ssh else UNCHECKED

@@ -173,6 +173,7 @@ class RenewalLoop:
         """Return the `LocalRenewalRunner` for this membership, creating it on first use."""
         if self._job is None:
             self._job = self._build(ctx, membership)
+            self._job.is_monitor = self._owner_lock.try_acquire_or_keep_lock
             self._job.repair_and_report_certificates(first=True)
         return self._job
 

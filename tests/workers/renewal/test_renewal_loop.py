@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -73,6 +74,7 @@ from tests.workers.renewal.renewal_loop_helpers import (
     run_one_renewal_iteration,
     write_membership_file,
 )
+from workers.renewal.certificate_monitor_lock import CertificateMonitorLock
 from workers.renewal.job import LocalRenewalRunner, build_local_renewal_runner
 from workers.renewal.logic import clamp_poll_interval_ms
 from workers.renewal.loop import JobFactory, RenewalLoop
@@ -810,3 +812,17 @@ def test_short_running_hook_finishes_before_the_worker_exits_on_sigterm(
             )
         ]
     assert certificate_store.live_symlink_path.samefile(certificate_store.directory / "v0002")
+
+
+@pytest.mark.usefixtures("certificate_store")
+@pytest.mark.parametrize(("is_spare", "expected"), [(False, ()), (True, None)])
+def test_only_the_monitoring_worker_reports_services(
+    paths, ca, fake_member_and_store, is_spare, expected
+):
+    """A failure cannot be saved on a full disk, so another worker would report a recovery."""
+    job = make_member_renewal_job(fake_member_and_store[0])
+    with closing(CertificateMonitorLock(paths.certificates)) as lock:
+        assert not is_spare or lock.try_acquire_or_keep_lock()
+        with WorkQueueBroker(paths, ca, job) as broker:
+            assert run_one_renewal_iteration(paths) == 0
+    assert {one.deployments for one in broker.received_requests(ReportOwnCertificate)} == {expected}
