@@ -22,7 +22,7 @@ LOCAL_FENCE = "fence"
 
 def load(node: NodeState) -> None:
     if raw := node.ledger.get_local_value(LOCAL_FENCE):
-        node.fence = msgspec.msgpack.decode(raw, type=Fence)
+        node.set_fence(msgspec.msgpack.decode(raw, type=Fence))
 
 
 def record_probe(
@@ -59,5 +59,5 @@ def overrule(failover: FailoverState, batch: Batch) -> None:
 
 def _store(node: NodeState, batch: Batch, fence: Fence) -> None:
     batch.set_node_local_value(LOCAL_FENCE, msgspec.msgpack.encode(fence))
-    batch.on_rollback.append(partial(setattr, node, "fence", node.fence))
-    node.fence = fence
+    batch.on_rollback.append(partial(node.set_fence, node.fence))
+    node.set_fence(fence)

@@ -211,6 +211,9 @@ class NodeState(Subsystem):
     def set_own_certificate(self, certificate: LocalCertificateState) -> None:
         self.own_certificate = certificate
 
+    def set_fence(self, fence: Fence) -> None:
+        self.fence = fence
+
     def set_election(self, election: Election) -> None:
         self.election = election
 
