@@ -128,7 +128,7 @@ def test_renewal_after_grace_period_fails_with_rejoin_hint(
     ended = datetime.fromtimestamp(enrolled_host.issued.not_after, UTC)
     assert f"expired at {ended:%Y-%m-%dT%H:%M:%SZ}, " in refused.value.detail
     assert "certmesh invite create nas --rejoin" in refused.value.hint
-    assert "--again" not in refused.value.hint, "the member may run an older release"
+    assert "leave" in refused.value.hint, "the member may run an older release"
     assert "certmesh join" in refused.value.hint
     assert [row.fields["code"] for row in list_audit_rows_for_event(broker, "auth.failed")] == [
         "certificate_expired"
