@@ -35,9 +35,10 @@ def record_probe(
     if probe.refusal == ErrorCode.REVOKED.value and probe.host not in failover.overruled:
         rejection = Rejection(probe.error, probe.refusal_reason)
         node.mesh_view.rejected_by[probe.host] = rejection
+        if node.hold_reason() or not _has_current_certificate(node):
+            return  # as after a restore, the rejection may concern an identity that it has given up
         fence = Fence(node.membership.member_id, probe.host, rejection)
-        # A restored host is held already, and may resume under a new identity.
-        if node.fenced_by in {"", probe.host} and fence != node.fence and not node.hold_reason():
+        if node.fenced_by in {"", probe.host} and fence != node.fence:
             _store(node, batch, fence)
         if node.election.is_serving_as_primary:
             effects = node.election.suspend(node.explain_fence(), now_ms)
@@ -55,6 +56,11 @@ def overrule(failover: FailoverState, batch: Batch) -> None:
     failover.overruled.update(node.get_other_key_holder_endpoints())
     node.mesh_view.rejected_by.clear()
     _store(node, batch, Fence())
+
+
+def _has_current_certificate(node: NodeState) -> bool:
+    record = node.ledger.certificate(node.own_certificate.serial)
+    return record is not None and record[0].state == "active" and record[1].state != "revoked"
 
 
 def _store(node: NodeState, batch: Batch, fence: Fence) -> None:
