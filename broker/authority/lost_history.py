@@ -5,6 +5,7 @@ records its signer had not seen, which gives a recovered revocation the conseque
 have in a merge; see `broker.replication.withdrawals`.
 """
 
+import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
@@ -20,7 +21,9 @@ from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.node.logic.revocations import RevocationEvidence
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
-from broker.wire import facts
+from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
+from broker.units import UnixSeconds
+from broker.wire import facts, lost_holders
 from broker.wire.login import LIFETIME_S_MAX
 from broker.wire.signed_statements import JournalHeadPosition
 
@@ -65,6 +68,39 @@ def extend_blocks(node: NodeState, batch: Batch) -> None:
             fact = facts.PersonBlocked(label, last.person_id, serial, last.reason)
             with suppress(StandbyTooOldError):
                 record_revocation(ledger, batch, fact, "restore")
+
+
+def find_recent_restore(node: NodeState, now: int) -> UnixSeconds | None:
+    """Return the time of a restore that may have lost a certificate that is still valid."""
+    at = node.restored_at()
+    return at if at is not None and now <= at + GUEST_LIFETIME_S_MAX else None
+
+
+def revoke_name(node: NodeState, batch: Batch, name: str, reason: str, actor: str) -> bool:
+    """Revoke any lost host or device with this name, and return whether that changed anything.
+
+    A name that is in use is spared, because its holder's own certificates would match too.
+    """
+    ledger, at = node.ledger, find_recent_restore(node, batch.now)
+    is_in_use = ledger.member_by_host(name) or ledger.find_active_guest_by_label(name)
+    if at is None or is_in_use or not is_possible_name(name):
+        return False
+    if ledger.is_guest_revoked(holder_id := lost_holders.make_id(name, at)):
+        return False
+    record_revocation(ledger, batch, facts.GuestRevoked(holder_id, name, reason), actor)
+    return True
+
+
+def extend_hint(node: NodeState, hint: str, name: str, now: int) -> str:
+    """Add to the hint for an unknown name how to revoke it, if a restore may have lost it."""
+    if find_recent_restore(node, now) is None or not is_possible_name(name):
+        return hint
+    return f"{hint}; to revoke one that the restore has lost: certmesh guest revoke {name} --force"
+
+
+def is_possible_name(name: str) -> bool:
+    """Return whether a host or a device could have this name. A person's never matches."""
+    return re.fullmatch(r"[a-z0-9][a-z0-9.-]*", name) is not None
 
 
 def _had_seen(head: JournalHeadPosition, record: HistoryRecord) -> bool:

@@ -8,6 +8,7 @@ from string import Formatter
 from types import MappingProxyType
 from typing import Any
 
+from broker.wire import lost_holders
 from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry
 from broker.wire.facts_failover import RECOVERY_RULES
 
@@ -190,6 +191,11 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "{label} (unverified: {unverified_email}) signed in with the roles {roles}",
     ),
     ("guest.revoked", lambda fields: bool(fields.get("serial")), GUEST_CERT_REVOKED_TEMPLATE),
+    (
+        "guest.revoked",
+        lambda fields: bool(lost_holders.parse_id(str(fields.get("guest_id")))),
+        "any host or device named {label} that a restore had lost was revoked: {reason}",
+    ),
     (
         "acme.account_bound",
         lambda fields: bool(fields.get("guest_id")) and not fields.get("approval_id"),

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.authority import guest_text
+from broker.authority import guest_text, lost_history
 from broker.authority.cross_certificate_status import list_external_name_constraint_warnings
 from broker.authority.revocation import (
     format_revocation_reason,
@@ -24,7 +24,6 @@ from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.node import former_primaries, service_lifetimes
 from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
-from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.renewal.deployed_certificates import list_certificates_in_use_by
 from broker.units import UnixSeconds
 from broker.wire import guests as wire
@@ -66,7 +65,7 @@ def get_guest(
     guests.node.require_key_holder_role()
     guest = lookup.find(guests.ledger, request.label)
     if guest is None:
-        raise _build_guest_not_found_error(guests, request.label)
+        raise _build_guest_not_found_error(guests, request.label, caller.now)
     certificates = guests.ledger.guest_certificates(guest.guest_id, CERTIFICATES_MAX)
     return wire.GuestView(
         guest=build_guest_list_entry(guests, guest, caller.now),
@@ -86,29 +85,15 @@ def get_guest(
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
         probes=describe_guest_probe_statuses(guests, guest, caller.now),
-        restored_at=_find_restore_that_may_have_lost_certs(guests, caller.now),
+        restored_at=lost_history.find_recent_restore(guests.node, caller.now),
         follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
     )
 
 
-def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
+def _build_guest_not_found_error(guests: GuestState, label: str, now: int) -> NotFoundError:
     error = lookup.build_not_found_error(label)
     hint = former_primaries.extend_hint(guests.node, error.hint)
-    if guests.node.restored_at() is not None:
-        hint += "; to revoke a certificate that a restore has lost: certmesh cert revoke FILE"
-    return NotFoundError(error.detail, hint=hint)
-
-
-def _find_restore_that_may_have_lost_certs(
-    guests: GuestState, now: UnixSeconds
-) -> UnixSeconds | None:
-    """Return the time of a restore that may have lost a certificate that is still valid.
-
-    This also concerns a newer guest, which may have taken the label of a lost one.
-    """
-    at = guests.node.restored_at()
-    is_relevant = at is not None and now <= at + GUEST_LIFETIME_S_MAX
-    return at if is_relevant else None
+    return NotFoundError(error.detail, hint=lost_history.extend_hint(guests.node, hint, label, now))
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -231,10 +216,9 @@ def handle_revoke_guest_request(
     ledger = guests.ledger
     guest = lookup.find(ledger, request.label)
     if guest is None:
-        raise _build_guest_not_found_error(guests, request.label)
+        return _revoke_lost(guests, batch, request)
     lookup.require_unambiguous(ledger, request.label, guest)
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
-    serials = [""]
     if request.serial:
         row = _require_certificate_of_guest(guests, guest, request.serial)
         blocks_key = is_key_compromise(reason) and not ledger.is_key_compromised(row.key_hash)
@@ -249,13 +233,43 @@ def handle_revoke_guest_request(
             record_revocation(ledger, batch, fact, request.operator)
         elif not serials:
             raise ConflictError(f"account {request.account} is already revoked", already=True)
-    elif not guest.is_active and not is_key_compromise(reason):
-        raise NotFoundError(f"{guest.label} is already revoked", already=True)
-    elif guest.owner and guest.is_active:
-        cancel_pending(guests, batch, guest.owner, guest.service)
+    else:
+        return _revoke_whole(guests, batch, guest, reason, request.operator)
     for serial in serials:
         revocation = GuestRevoked(guest.guest_id, guest.label, reason, serial)
         record_revocation(ledger, batch, revocation, request.operator)
+    return Ack()
+
+
+def _revoke_whole(
+    guests: GuestState, batch: Batch, guest: GuestRow, reason: str, operator: str
+) -> Ack:
+    if guest.owner and guest.is_active:
+        cancel_pending(guests, batch, guest.owner, guest.service)
+    if is_new := guest.is_active or is_key_compromise(reason):
+        fact = GuestRevoked(guest.guest_id, guest.label, reason)
+        record_revocation(guests.ledger, batch, fact, operator)
+    if not (lost_history.revoke_name(guests.node, batch, guest.label, reason, operator) or is_new):
+        raise NotFoundError(f"{guest.label} is already revoked", already=True)
+    return Ack()
+
+
+def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) -> Ack:
+    node, name = guests.node, request.label
+    if guests.ledger.member_by_host(name):
+        raise NotFoundError(
+            f"{name} is a host, not a device", hint=f"certmesh member revoke {name}"
+        )
+    if (
+        not request.force
+        or request.serial
+        or request.account
+        or not lost_history.is_possible_name(name)
+        or lost_history.find_recent_restore(node, batch.now) is None
+    ):
+        raise _build_guest_not_found_error(guests, name, batch.now)
+    if not lost_history.revoke_name(node, batch, name, request.reason, request.operator):
+        raise NotFoundError(f"{name} is already revoked", already=True)
     return Ack()
 
 

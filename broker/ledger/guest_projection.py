@@ -12,7 +12,7 @@ from broker.ledger import sql_common
 from broker.ledger.acme import set_order_certificate_serial
 from broker.ledger.backend import Connection
 from broker.ledger.revocation_projection import block_keys_if_compromised
-from broker.wire import facts
+from broker.wire import facts, lost_holders
 from broker.wire.guests import is_name_within_domains
 
 _INSERT_GUEST = """INSERT INTO guests (guest_id, sequence, label, names, use, lifetime_s, owner,
@@ -124,6 +124,8 @@ def apply_guest_revoked(
     insert = "INSERT INTO guest_revocations VALUES (?, ?, ?) ON CONFLICT DO NOTHING"
     db.execute(insert, (fact.guest_id, ctx.at, fact.reason))
     _revoke_guest(db, fact.guest_id, fact.reason, ctx)
+    if lost_holders.parse_id(fact.guest_id):
+        sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
 def revoke_guests_owned_by_member(

@@ -6,9 +6,11 @@ Each list has the newest `limit` revocations, newest first.
 from collections.abc import Collection
 
 from broker.ledger.transactions import Store
+from broker.wire import lost_holders
 
-_GUESTS = """SELECT guest_id FROM guests WHERE revoked_at IS NOT NULL
-    ORDER BY revoked_at DESC, sequence DESC LIMIT ?"""
+_GUESTS = """SELECT guest_id, revoked_at, sequence FROM guests WHERE revoked_at IS NOT NULL
+    UNION ALL SELECT guest_id, at, 0 FROM guest_revocations WHERE length(guest_id) = ?
+    ORDER BY revoked_at DESC, sequence DESC, guest_id LIMIT ?"""
 _ACCOUNTS = """SELECT a.account_id FROM acme_accounts a WHERE a.ended <> 0
     ORDER BY coalesce((SELECT max(h.sequence) FROM holder_changes h
         WHERE h.holder_id = a.account_id), a.sequence) DESC LIMIT ?"""
@@ -34,7 +36,7 @@ _EVENTS_SINCE_BACKUP = """SELECT event, count(*) FROM journal WHERE sequence > c
 
 class RevocationQueries(Store):
     def list_revoked_guest_ids(self, limit: int) -> list[str]:
-        return self._fetch_ids(_GUESTS, limit)
+        return [row[0] for row in self._fetch_all(_GUESTS, (lost_holders.ID_LENGTH, limit))]
 
     def list_deactivated_acme_account_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_ACCOUNTS, limit)

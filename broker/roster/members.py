@@ -6,7 +6,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from broker.authority import expiry_dates, guest_text
+from broker.authority import expiry_dates, guest_text, lost_history
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -177,7 +177,7 @@ def get_member(
 ) -> wire.MemberView:
     """Return one member with its certificates."""
     roster.node.require_key_holder_role()
-    member = _get_member_by_host_or_raise(roster, request.host)
+    member = _get_member_by_host_or_raise(roster, request.host, caller.now)
     certificates = roster.ledger.list_member_certificates(member.member_id, 50)
     current = next((c for c in certificates if c.serial == member.current_serial), None)
     invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
@@ -209,7 +209,7 @@ def get_revocation_status(
         ConflictError: The member is not revoked.
     """
     roster.node.require_active_primary_role()
-    member = _get_member_by_host_or_raise(roster, request.host)
+    member = _get_member_by_host_or_raise(roster, request.host, caller.now)
     if member.state != "revoked":
         raise ConflictError(
             f"{member.host} is not revoked", hint=f"certmesh member revoke {member.host}"
@@ -223,18 +223,21 @@ def revoke_member(
 ) -> wire.RevocationAnswer:
     """Revoke a member and all its certificates. This node rejects them from the next request on."""
     roster.node.require_active_primary_role()
-    member = _get_member_by_host_or_raise(roster, request.host)
+    member = _get_member_by_host_or_raise(roster, request.host, caller.now)
     if member.member_id == (roster.node.membership.member_id if roster.node.membership else ""):
         raise ConflictError(
             "the primary cannot revoke itself",
             hint="hand over first: certmesh standby step-down; or destroy the CA: "
             "certmesh ca destroy",
         )
-    if member.state == "revoked":
-        raise ConflictError(f"{member.host} is already revoked", already=True)
-    if not request.dry_run:
+    if member.state != "revoked" and not request.dry_run:
         fact = MemberRevoked(member.member_id, member.host, request.reason)
         record_revocation(roster.ledger, batch, fact, request.operator)
+    is_new = not request.dry_run and lost_history.revoke_name(
+        roster.node, batch, member.host, request.reason, request.operator
+    )
+    if member.state == "revoked" and not is_new:
+        raise ConflictError(f"{member.host} is already revoked", already=True)
     return _build_revocation_report(roster, caller, member)
 
 
@@ -302,10 +305,10 @@ def _list_ssh_host_keys(
     )
 
 
-def _get_member_by_host_or_raise(roster: RosterState, host: str) -> MemberRow:
+def _get_member_by_host_or_raise(roster: RosterState, host: str, now: int) -> MemberRow:
     member = roster.ledger.member_by_host(host) or roster.ledger.find_latest_member_by_host(host)
     if member is None:
-        hint = "certmesh member list"
+        hint = lost_history.extend_hint(roster.node, "certmesh member list", host, now)
         if (guest := roster.ledger.find_active_guest_by_label(host)) is not None:
             show = guest_text.format_command(roster.ledger, guest, "show")
             revoke = guest_text.format_command(roster.ledger, guest, "revoke")

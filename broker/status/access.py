@@ -4,7 +4,7 @@ import re
 import shlex
 from collections.abc import Iterator
 
-from broker.authority import guest_text
+from broker.authority import guest_text, lost_history
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -59,7 +59,7 @@ def list_access(
         searched,
         tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
         has_sign_in=roster.ledger.get_login_config() is not None,
-        restored_at=roster.node.restored_at(),
+        restored_at=lost_history.find_recent_restore(roster.node, caller.now),
     )
 
 

@@ -29,7 +29,7 @@ class Block(Body, frozen=True):
 class RevokedHolders(Reply, frozen=True, tag="revoked-holders"):
     """Holders whose certificates are revoked, even those that the CA has lost its record of.
 
-    `holder_ids` are members, guests and services.
+    `holder_ids` are members, guests and services, and the IDs of `lost_holders`.
     """
 
     holder_ids: tuple[ids.Text, ...] = ()

@@ -52,8 +52,7 @@ def note_lost_certificates(ctx: CLIContext, restored_at: int | None) -> None:
     if restored_at is not None:
         ctx.screen.print_note(
             f"the CA was restored or rolled back on {format_date(restored_at)}; the CRL and OCSP "
-            "do not cover certificates that it lost then, and a device that it lost then keeps all "
-            "access, even if it had this name; revoke each by its serial or its file: "
+            "do not cover certificates that it lost then; revoke each by its serial or its file: "
             f"{ctx.format_command('cert revoke FILE')}"
         )
 

@@ -136,3 +136,15 @@ def test_device_added_since_a_restore_may_have_a_lost_namesake(
     done = certmesh(group, "revoke", "tablet", "--yes")
     assert done.err.count("cert revoke FILE") == 1
     assert "all its certificates" not in done.out
+
+
+@pytest.mark.parametrize("group", ["guest", "member"])
+@pytest.mark.usefixtures("real_broker")
+def test_hint_revokes_a_name_that_a_restore_lost(certmesh, monkeypatch, group):
+    restored_at = wall_clock_s() - 3_600
+    monkeypatch.setattr(NodeState, "restored_at", lambda _: restored_at)
+    command = "guest revoke tablet --force"
+    assert command in certmesh(group, "revoke", "tablet", "--yes").err
+    for changed in (True, False):
+        done = certmesh(*command.split(), "--yes", "--json")
+        assert (done.status, done.body["changed"]) == (Exit.OK, changed)

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.authority import crl
 from broker.clock import wall_clock_s
-from broker.errors import RevokedError
+from broker.errors import NotFoundError, RevokedError
 from broker.node import peer_auth
 from broker.wire.base import Reply
 from broker.wire.guests import RevokeGuest
@@ -208,3 +208,44 @@ def test_certificates_that_a_restore_lost_end_with_their_holders(cluster: Cluste
         assert [judge(load(node), leaf) for leaf in new] == ["phone", login.ALICE]
         with pytest.raises(RevokedError):
             peer_auth._check_peer_not_revoked(node.broker.subsystems.node, cluster["birch"].peer)
+
+
+@pytest.mark.long
+def test_holders_that_a_restore_lost_are_revoked_by_name(cluster: Cluster) -> None:
+    def send(request) -> None:
+        cluster["atlas"].ask(Service.CONSOLE, request, Reply)
+
+    broker = cluster["atlas"].broker
+    issue(broker, "replaced")
+    backup = backup_helpers.take_backup(broker)
+    send(RevokeGuest("replaced"))
+    lost = [issue(broker, name).leaf for name in ("replaced", "forgotten", "added-again")]
+    kept = [issue(broker, "other").leaf, read_certificate(cluster["birch"])]
+    with pytest.raises(NotFoundError):
+        send(RevokeGuest("nobody", force=True))  # nothing has been lost yet
+    cluster.run(5_000)
+    cluster.restore("atlas", backup)
+    cluster.run(12_000)
+    assert "(revoked)" not in [judge(load(cluster["cedar"]), leaf) for leaf in lost]
+    for refused in (
+        RevokeGuest("forgotten"),
+        RevokeGuest("birch", force=True),
+        RevokeGuest(login.ALICE, force=True),
+    ):
+        with pytest.raises(NotFoundError):
+            send(refused)
+
+    roll_back = cluster.take_snapshot("atlas")
+    issue(cluster["atlas"].broker, "added-again")
+    send(RevokeGuest("added-again"))
+    send(RevokeGuest("replaced"))
+    cluster.run(2_000)
+    send(RevokeGuest("forgotten", force=True))
+    kept.append(issue(cluster["atlas"].broker, "forgotten").leaf)
+    for event in (lambda: None, roll_back):
+        event()
+        cluster.run(30_000)
+        for host in ("atlas", "cedar"):
+            checker = load(cluster[host])
+            assert [judge(checker, leaf) for leaf in lost] == ["(revoked)"] * 3
+            assert [judge(checker, leaf) for leaf in kept] == ["other", "member:birch", "forgotten"]

@@ -8,27 +8,36 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from cryptography import x509
-from cryptography.x509.oid import NameOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from broker.units import BACKDATE_S
+from broker.wire import lost_holders
 from broker.wire.revocation_checks import RevokedHolders
 
 
 class Identity(NamedTuple):
-    """The parts of a certificate that a revocation can refer to."""
+    """The parts of a certificate that a revocation can refer to.
+
+    `name_hash` is empty for a server, whose common name need not be that of its holder.
+    """
 
     serial: int
     holder_id: str
-    common_name: str
+    name_hash: str
     issued_at: float
 
 
 def read_identity(leaf: x509.Certificate) -> Identity:
     subject = {part.oid: str(part.value) for part in leaf.subject}
+    is_client = any(
+        isinstance(one.value, x509.ExtendedKeyUsage)
+        and ExtendedKeyUsageOID.CLIENT_AUTH in one.value
+        for one in leaf.extensions
+    )
     return Identity(
         leaf.serial_number,
         subject.get(NameOID.SERIAL_NUMBER, ""),
-        subject.get(NameOID.COMMON_NAME, ""),
+        lost_holders.hash_name(subject.get(NameOID.COMMON_NAME, "")) if is_client else "",
         leaf.not_valid_before_utc.timestamp() + BACKDATE_S,
     )
 
@@ -41,12 +50,14 @@ class Revocations:
         self._holder_ids = frozenset(holders.holder_ids)
         self._blocks: dict[str, list[int]] = {}
         for block in holders.people:
-            self._blocks.setdefault(block.label, []).append(block.at)
+            self._blocks.setdefault(lost_holders.hash_name(block.label), []).append(block.at)
+        for name_hash, at in filter(None, map(lost_holders.parse_id, holders.holder_ids)):
+            self._blocks.setdefault(name_hash, []).append(at)
 
     def cover(self, identity: Identity, now: int) -> bool:
         if identity.serial in self._serials or identity.holder_id in self._holder_ids:
             return True
         # A block may have been lifted, so it covers only earlier certificates. One that a wrong
         # clock dated in the future must not lock the person out until then.
-        times = self._blocks.get(identity.common_name)
+        times = self._blocks.get(identity.name_hash)
         return times is not None and any(identity.issued_at < at <= now for at in times)

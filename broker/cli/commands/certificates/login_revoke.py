@@ -98,10 +98,21 @@ def revoke(
             status = Exit.ATTENTION
         elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
             status = Exit.WAITING
-    enforcement.note_lost_certificates(ctx, view.restored_at)
+    _report_lost_devices(ctx, view, person)
     if ctx.json:
         ctx.screen.print_json("login-revoke", payload)
     return status
+
+
+def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None:
+    enforcement.note_lost_certificates(ctx, view.restored_at)
+    if view.restored_at is not None:
+        ctx.screen.warn(
+            ProblemCode.ACCESS_REMAINS,
+            f"the CA cannot list devices that were added after its backup; if {person} has one: "
+            + ctx.format_command("guest revoke DEVICE --force"),
+            person,
+        )
 
 
 def _list_access(api: APIClient, person: str) -> AccessView:

@@ -1,6 +1,5 @@
 """`certmesh guest`: certificates for devices, proxies and phones that run no node."""
 
-import re
 import shlex
 from typing import get_args
 
@@ -9,17 +8,13 @@ from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
 from broker.cli.api import service_grants
-from broker.cli.commands import enforcement
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
-    CRL_NOTE,
     below_option,
     choose_output_files,
-    compromised_option,
     format_granted_names,
     format_renewal_method,
     read_input_file,
-    reason_option,
     write_certificate_output_files,
 )
 from broker.cli.commands.guests.probe import (
@@ -28,6 +23,7 @@ from broker.cli.commands.guests.probe import (
     print_guest_probe_results,
     probe,
 )
+from broker.cli.commands.guests.revoke import revoke
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session, share_option
 from broker.cli.terminal.json_output import to_json_value
@@ -36,7 +32,7 @@ from broker.clock import wall_clock_s
 from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
-from broker.errors import ConflictError, NotFoundError
+from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
@@ -48,7 +44,6 @@ from broker.wire.guests import (
     GuestView,
     IssueGuestCertificate,
     KeyType,
-    RevokeGuest,
     get_service_name,
 )
 from broker.wire.problems import Problem, ProblemCode, list_received, list_texts
@@ -508,69 +503,4 @@ def grant(
         ctx.screen.print_note(f"otherwise, run there with its options: certmesh cert add {label}")
 
 
-@guest.command()
-@click.argument("label", metavar="DEVICE")
-@reason_option
-@click.option("--serial", default="", help="Revoke only the certificate with this serial number.")
-@click.option(
-    "--account", default="", metavar="ID", help="Revoke only this ACME account and what it ordered."
-)
-@compromised_option
-@pass_session
-def revoke(
-    ctx: CLIContext, *, label: str, reason: str, serial: str, account: str, compromised: bool
-) -> int:
-    """Revoke a device's certificates and release its names.
-
-    It then waits up to 20 seconds (--timeout) for the hosts that run `trust check`, and reports
-    which of them have the new CRL.
-    """
-    if serial and account:
-        raise click.UsageError("--serial and --account cannot be used together")
-    request = RevokeGuest(
-        label,
-        reason,
-        serial=_parse_hex(serial, "--serial"),
-        account=_parse_hex(account, "--account"),
-        compromised=compromised,
-    )
-    target = f"certificate {serial} of {label}" if serial else f"{label} and all its certificates"
-    if account:
-        target = f"ACME account {account} of {label} and the certificates that it ordered"
-    api = ctx.create_api_client()
-    # Fail before prompting.
-    view = api.call(GetGuest(label))
-    if view.restored_at is not None and not (serial or account):
-        target = f"{label} and its known certificates"
-    if account and not any(client.account_id for client in view.clients):
-        # An older release would ignore the account and revoke the whole guest.
-        raise NotFoundError(
-            f"{label} has no ACME account {account}", hint=ctx.format_command(f"guest show {label}")
-        )
-    entry = view.guest
-    where = f" It runs on {entry.owner} as {', '.join(entry.names)}." if entry.owner else ""
-    ctx.confirm(f"Revoke {target}?{where}", "nothing was revoked")
-    result = ctx.unless_done(lambda: api.call(request))
-    if result is not None and not ctx.json:
-        ctx.screen.line(f"revoked {target}")
-        if account:
-            command = ctx.format_command(f"guest revoke {label}")
-            ctx.screen.print_note(f"its EAB key can still register accounts; to end it: {command}")
-        ctx.screen.print_note(CRL_NOTE)
-    if not serial:
-        enforcement.note_lost_certificates(ctx, view.restored_at)
-    report = enforcement.Report(ctx)
-    payload = report.finish(["proxies"], label)
-    if ctx.json:
-        payload |= {"guest": label, "serial": request.serial, "account": request.account}
-        payload |= {"state": "revoked", "changed": result is not None}
-        checks = None if report.checks is None else to_json_value(report.checks)
-        ctx.screen.print_json("guest-revoke", payload | {"checks": checks})
-    return Exit.OK
-
-
-def _parse_hex(text: str, option: str) -> str:
-    digits = text.lower().replace(":", "")
-    if text and not re.fullmatch(r"[0-9a-f]{1,128}", digits):
-        raise click.UsageError(f"{option} takes hex digits, as shown by `certmesh guest show`")
-    return digits
+guest.add_command(revoke)
