@@ -185,7 +185,7 @@ def _install_issuing_certificate_from_standby(
         # The next heartbeat delivers it again.
         log(
             EventName.STORAGE_FAILED,
-            detail=f"cannot install the issuing certificate from {source}: {error.detail}",
+            detail=f"cannot install the intermediate CA from {source}: {error.detail}",
         )
 
 

@@ -71,7 +71,7 @@ def list_role_problems(
     """Describe a silent or restricted primary, unready standbys and pending approvals."""
     problems = []
     if primary_silent_s:
-        text = f"the primary has been silent for {format_duration(primary_silent_s)}"
+        text = f"the primary has been offline for {format_duration(primary_silent_s)}"
         problems.append(HealthProblem(ProblemCode.PRIMARY_SILENT, f"{text}: certmesh standby list"))
     if text := standby_text.explain_why_primary_refuses_requests(
         powers, "certmesh standby promote"

@@ -168,7 +168,7 @@ def collect_failover_warnings(
     """Yield the warnings about failover readiness, most severe first."""
     if view.silent_ms >= get_silence_warning_threshold_ms(tick_ms):
         silence = format_duration(view.silent_ms / SECOND_MS)
-        text = f"primary {view.primary or '?'} has been silent for {silence}"
+        text = f"primary {view.primary or '?'} has been offline for {silence}"
         yield Problem(ProblemCode.PRIMARY_SILENT, text)
     if view.withheld:
         text = f"{view.host} is blocked from taking over: {view.withheld}"

@@ -302,7 +302,7 @@ def _describe_member_poll_result(restore: RestoreProgress) -> str:
         if poll.newest.term == poll.own.term and lost:
             text += f"; {lost} rows after row {poll.own.sequence} are lost"
     if poll.unresponsive_hosts:
-        text += f"; silent: {', '.join(poll.unresponsive_hosts[:HOSTS_LISTED_MAX])}"
+        text += f"; offline: {', '.join(poll.unresponsive_hosts[:HOSTS_LISTED_MAX])}"
     return text
 
 

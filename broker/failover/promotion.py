@@ -63,7 +63,7 @@ def promote_this_node(
     if leader == node.host:
         detail = f"{leader} gave up the primary role, and no other host is known to have taken it"
     elif is_alive:
-        detail = f"{leader} is running and is asked to hand over"
+        detail = f"{leader} responded a moment ago, and is asked to hand over"
     else:
         detail = f"{leader} is not responding"
     if request.dry_run:

@@ -205,7 +205,7 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
         blocked = f"; failover is blocked: {election.withheld}" if election.withheld else ""
         yield Problem(
             ProblemCode.PRIMARY_SILENT,
-            f"{leader} has been silent for {silent_s} s{blocked}; {_format_address_hint(health)}",
+            f"{leader} has been offline for {silent_s} s{blocked}; {_format_address_hint(health)}",
         )
     else:
         yield from _iter_unreachable_primary(health, at)

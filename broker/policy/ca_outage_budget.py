@@ -111,7 +111,7 @@ def assess_outage_tolerance(
             "the outage budget: choose a shorter --every on the hosts shown as timer"
         )
     if not advice and not met and ca_not_after is not None and ca_not_after < now + budget_s:
-        advice = "the issuing certificate expires within the outage budget: certmesh ca renew"
+        advice = "the intermediate CA expires within the outage budget: certmesh ca renew"
     elif not advice and not met:
         advice = _suggest_fix_for_first_expiring_member(policy, weakest, now)
     return OutageToleranceView(

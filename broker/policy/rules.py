@@ -223,7 +223,7 @@ def require_unexpired_issuer(not_after: int, now: UnixSeconds) -> None:
     """Raise `CSRRejectedError` if the issuing certificate has expired."""
     if not_after <= now:
         raise CSRRejectedError(
-            "cannot issue certificates: this mesh's issuing certificate has expired",
+            "cannot issue certificates: this mesh's intermediate CA has expired",
             hint="certmesh ca renew",
         )
 
@@ -344,7 +344,7 @@ def check_within_constraints(policy: Policy, bounds: IssuerPolicyLimits) -> None
     names, networks = find_names_outside_constraints(policy, bounds)
     if names or networks:
         raise PolicyRefusedError(
-            "not permitted by the issuing certificate's name constraints: "
+            "not permitted by the intermediate CA's name constraints: "
             + _format_names(names + networks),
             hint="to permit it: certmesh ca reissue "
             + format_domain_and_network_options(names, networks),
@@ -361,7 +361,7 @@ def list_risky_policy_warnings(
         warnings.append(
             Problem(
                 ProblemCode.POLICY_NAMES_NOT_PERMITTED,
-                f"the issuing certificate does not permit {_format_names(names + networks)}, which "
+                f"the intermediate CA does not permit {_format_names(names + networks)}, which "
                 "the policy allows: certmesh ca reissue",
             )
         )
@@ -369,7 +369,7 @@ def list_risky_policy_warnings(
         warnings.append(
             Problem(
                 ProblemCode.POLICY_CRL_URL_MISSING,
-                "the issuing certificate does not have this crl_url, which matters to clients that "
+                "the intermediate CA does not have this crl_url, which matters to clients that "
                 "check the whole chain, such as Java: certmesh ca reissue",
             )
         )
@@ -380,7 +380,7 @@ def list_risky_policy_warnings(
         warnings.append(
             Problem(
                 ProblemCode.CA_EXPIRING,
-                f"the issuing certificate expires in {format_duration_floor(left_s)}, so new "
+                f"the intermediate CA expires in {format_duration_floor(left_s)}, so new "
                 "certificates get less than leaf_lifetime "
                 f"({format_duration_floor(policy.leaf_lifetime_s)}): certmesh ca renew",
             )

@@ -117,8 +117,10 @@ def print_error(
         problem |= {"reason": reason} if reason else {}
         sys.stdout.write(json.dumps(problem) + "\n")
         return
+    # This code also covers a failed unit or system command, which is no bug in certmesh.
+    label = "" if code == CRASH_CODE and hint != CRASH_HINT else f" ({code})"
     lines = [
-        f"{escape_for_terminal(command)}: failed ({code})",
+        f"{escape_for_terminal(command)}: failed{label}",
         *_format_labeled_lines("why", detail),
         *_format_labeled_lines("do", hint),
     ]

@@ -219,9 +219,9 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
 PLANNED_PROMOTION = replace(
     TEXTS["failover.promoted"],
     severity="info",
-    summary="planned switchover: {host} is now the primary",
-    impact="Certificates are not affected. No action is needed.",
-    hint="",
+    summary="switchover: {host} is now the primary",
+    impact="Certificates are not affected.",
+    hint="check that a standby is ready: certmesh standby list",
 )
 GUEST_MISMATCH = replace(
     TEXTS["served.mismatch"],

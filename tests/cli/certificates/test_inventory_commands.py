@@ -45,12 +45,13 @@ def serial(real_broker: InProcessBroker) -> str:
     return guest_helpers.sign(real_broker, "tv", "tv.home.arpa").serial
 
 
-@pytest.mark.parametrize("form", ["plain", "openssl", "colons"])
+@pytest.mark.parametrize("form", ["plain", "openssl", "colons", "spaces"])
 def test_cert_revoke_previews_and_then_revokes(
     real_broker: InProcessBroker, certmesh: Certmesh, serial: str, form: str
 ) -> None:
     colons = "00:" + bytes.fromhex(serial.zfill(len(serial) + len(serial) % 2)).hex(":").upper()
-    text = {"plain": serial, "openssl": f"serial={serial.upper()}", "colons": colons}[form]
+    forms = {"plain": serial, "openssl": f"serial={serial.upper()}", "colons": colons}
+    text = (forms | {"spaces": colons.replace(":", " ")})[form]
     assert certmesh("cert", "revoke", text, "--compromised").status == Exit.USAGE
     assert not guest_helpers.is_on_crl(real_broker, serial)
     assert certmesh("--json", "--yes", "cert", "revoke", text, "--compromised").body["changed"]

@@ -149,7 +149,7 @@ def test_primary_is_reported_silent_after_three_missed_probes(
     here = node(role="standby", host="nas", phase="suspecting" if shown else "following")
     console.answer(*STATUS, status(node=here, standbys=lines))
     result = certmesh("status", "-v")
-    assert ("warning   the primary has been silent" in result.out) is shown
+    assert ("warning   the primary has been offline" in result.out) is shown
     assert ("primary atlas (no heartbeat for " in result.out) is shown
     assert ("nas  standby (lag 0, suspecting)" in result.out) is shown
     assert result.status == (Exit.ATTENTION if shown else Exit.OK)
@@ -172,7 +172,7 @@ def test_status_suggests_standby_promote_on_a_primary_in_caretaker_mode(
     assert problem["code"] == "primary.restricted"
     assert CARETAKER_RESTRICTION in result.out
     assert "standby promote" in result.out
-    assert "atlas  primary (caretaking)" in result.out
+    assert "atlas  primary (caretaker)" in result.out
     assert result.status == Exit.ATTENTION
 
 

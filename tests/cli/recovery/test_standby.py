@@ -115,7 +115,7 @@ def test_standby_list_warns_about_silent_primary_and_blocked_takeover(
     console.answer(*LIST, view)
     result = certmesh("standby", "list")
     assert "this host  nas   suspecting" in result.out
-    assert "warning   primary atlas has been silent for 72 s" in result.out
+    assert "warning   primary atlas has been offline for 72 s" in result.out
     assert "warning   nas is blocked from taking over: lagging: row 40 of 41" in result.out
     assert result.status == Exit.ATTENTION
     body = certmesh("standby", "list", "--json").body

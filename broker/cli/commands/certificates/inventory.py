@@ -30,7 +30,7 @@ from broker.wire.problems import ProblemCode
 ROUTE = "/v1/certificates"
 SERIAL_DIGITS_MIN = 12
 _NOUNS = {"member": "host", "guest": "device"}
-_SERIAL = re.compile(r"(?:serial=|0x)?([0-9a-f][0-9a-f:]{0,127})")
+_SERIAL = re.compile(r"(?:serial=|0x)?([0-9a-f][0-9a-f: ]{0,127})")
 """Also accepts the forms that openssl and browsers print."""
 
 
@@ -135,14 +135,15 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
     """
     try:
         serial, der = _read_serial_or_certificate_file(target)
-    except StorageError:
+    except StorageError as error:
         service, _, host = target.lower().partition("@")
         if is_dns_name(service) and is_dns_name(host):
             return service_admin.revoke(
                 ctx, target.lower(), reason, compromised=compromised, dry_run=dry_run
             )
         _reject_bare_service(ctx, target)
-        raise
+        hint = "give a certificate's file or serial; to revoke a device by name: "
+        raise StorageError(error.detail, hint=hint + "certmesh guest revoke DEVICE") from None
     if len(target) < SERIAL_DIGITS_MIN and not der:
         _reject_bare_service(ctx, target)  # `db` is also a serial number
     api = ctx.create_api_client()
@@ -202,7 +203,7 @@ def _report_enforcement(
 def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
     """Return the serial number, and the certificate if `target` names a file."""
     if match := _SERIAL.fullmatch(target.strip().lower()):
-        return match[1].replace(":", "").lstrip("0") or "0", b""
+        return re.sub("[: ]", "", match[1]).lstrip("0") or "0", b""
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
     from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)

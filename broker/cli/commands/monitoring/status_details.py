@@ -13,8 +13,8 @@ from broker.display.health import (
 from broker.wire.node import OutageToleranceView, StatusView
 from broker.wire.problems import ProblemCode
 
-NOTABLE_PHASES = frozenset({"suspecting", "pending", "caretaking"})
-"""Failover phases that are shown next to the role."""
+NOTABLE_PHASES = {"suspecting": "suspecting", "pending": "pending", "caretaking": "caretaker"}
+"""The words for the failover phases that are shown next to the role."""
 
 
 def print_details(ctx: CLIContext, view: StatusView) -> None:
@@ -80,7 +80,7 @@ def _describe_role(view: StatusView) -> str:
     if own_entry is not None and own_entry.role == "standby" and own_entry.lag is not None:
         details.append(f"lag {own_entry.lag}")
     if view.node.phase in NOTABLE_PHASES:
-        details.append(view.node.phase)
+        details.append(NOTABLE_PHASES[view.node.phase])
     return f"{view.node.role} ({', '.join(details)})" if details else view.node.role
 
 
