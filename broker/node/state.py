@@ -74,6 +74,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
             with the reason to record.
         is_bundle_requested: Whether the primary has asked for this node's bundle.
         is_bundle_offered: Whether to send it unasked, to a primary that rejects this node.
+        unstored_bundle: The last verified bundle that is not on disk, as when that is full.
         rejected_by: Key holders that no longer accept this node as a member, with their messages.
         original_address: If this node is a clone, the address of the original machine.
         answered_ms: When each key holder last answered, or was first contacted.
@@ -94,6 +95,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     is_bundle_offered: bool = False
     bundle: TrustBundleContents | None = None
     bundle_bytes: bytes = b""
+    unstored_bundle: TrustBundleContents | None = None
     bundle_wanted: tuple[int, int] = (0, 0)
     probe_results: tuple[PeerProbeResult, ...] = ()
     hints: tuple[DiscoveredMDNSService, ...] = ()

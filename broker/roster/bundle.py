@@ -11,6 +11,7 @@ from broker.failover import member_queries
 from broker.failover.logic import POLL_RETRY_MS
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_member, get_primary_endpoint, reject_revoked_peer
+from broker.node.state import NodeState
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
@@ -80,6 +81,8 @@ def verify_and_install_trust_bundle(
             installed.bundle_sequence, installed.head.term, changed=False
         )
     batch.installing = body
+    unstored = node.mesh_view.unstored_bundle or body
+    node.mesh_view.unstored_bundle = max(body, unstored, key=_get_version)
     # Record the bundle's term: this node may have to take over without ever getting its rows.
     observation = PeerObservation(request.source, term=body.head.term, is_reply=True)
     feed_peer_message_to_election(
@@ -117,11 +120,23 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
         )
 
 
+def get_newest_verified(node: NodeState) -> wire.TrustBundleContents | None:
+    """Return the bundle whose revocations apply, even if this node could not store it."""
+    view = node.mesh_view
+    return max(filter(None, (view.bundle, view.unstored_bundle)), key=_get_version, default=None)
+
+
+def _get_version(body: wire.TrustBundleContents) -> tuple[int, int]:
+    return body.head.term, body.bundle_sequence
+
+
 def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundleContents) -> None:
     """Make a verified trust bundle the active one, and take the term and primary from it."""
     node = roster.node
     newer_term = body.head.term >= node.term
     node.mesh_view.bundle, node.mesh_view.bundle_bytes = body, raw
+    if get_newest_verified(node) is body:
+        node.mesh_view.unstored_bundle = None
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
     if newer_term:
         node.mesh_view.primary = bundle.find_primary_endpoint(body) or node.mesh_view.primary
@@ -154,8 +169,7 @@ def _check_offered_bundle_is_newer(
 
     Raises: BundleRejectedError: It is older, or has different content under the same version.
     """
-    old = (installed.head.term, installed.bundle_sequence)
-    new = (offered.head.term, offered.bundle_sequence)
+    old, new = _get_version(installed), _get_version(offered)
     if new < old:
         raise BundleRejectedError(
             f"{source} offered bundle {new}, but this host already has {old}",

@@ -13,6 +13,7 @@ from broker.node.logic import revocations
 from broker.node.presence import compute_heartbeat_timeout_s, has_reported_since
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
+from broker.roster.bundle import get_newest_verified
 from broker.roster.state import RosterState
 from broker.units import Millis
 from broker.wire import revocation_checks as wire
@@ -34,17 +35,16 @@ def get_check_state(
 ) -> wire.CheckState:
     """Record which CRL the check uses, and return its other inputs if anything has changed.
 
-    The bundle's serials arrive before the CRL, and also when the CRL is too large to serve.
+    The bundle's serials arrive before the CRL, and also when the CRL is too large to serve or
+    the disk is full.
     """
     before = get_crl_number_in_use(roster, caller.now_ms)
     roster.check_report = (request.crl_number, caller.now_ms)
     if before is None or request.crl_number > before:
         batch.publish(DeploymentsChanged())  # sends a heartbeat now
     crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
-    issuers, bundle = (
-        trust.list_trusted_issuing_certs(roster.authority),
-        roster.node.mesh_view.bundle,
-    )
+    issuers = trust.list_trusted_issuing_certs(roster.authority)
+    bundle = get_newest_verified(roster.node)
     position = (bundle.head.term, bundle.bundle_sequence) if bundle else ()
     version = f"{crls.number if crls else 0} {position} {zlib.crc32(b''.join(issuers))}"
     if version == request.version:
@@ -80,8 +80,9 @@ def get_revoked_holders(
 
 def _list_revoked_holders(node: NodeState) -> wire.RevokedHolders:
     """Return those in the trust bundle, and then the remembered ones that it omits."""
-    bundle = node.mesh_view.bundle
-    listed = revocations.list_revocations_in_bundle(bundle) if bundle else {}
+    listed: dict[str, int] = {}
+    for bundle in filter(None, (node.mesh_view.unstored_bundle, node.mesh_view.bundle)):
+        listed |= revocations.list_revocations_in_bundle(bundle)
     holder_ids, people = [], []
     for key in listed | node.mesh_view.revocations.omitted:
         kind, _, identifier = key.partition(":")

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.authority import crl
 from broker.clock import wall_clock_s
-from broker.errors import NotFoundError, RevokedError
+from broker.errors import NotFoundError, RevokedError, StorageError
 from broker.node import peer_auth
 from broker.wire.base import Reply
 from broker.wire.guests import RevokeGuest
@@ -21,13 +21,14 @@ from broker.wire.revocation_checks import (
     GetCheckState,
     ListCheckingNodes,
 )
-from broker.wire.roster import RevokeMember
+from broker.wire.roster import GetTrustBundle, InstallTrustBundle, RevokeMember
 from tests.support.login import helpers as login
 from tests.support.mesh import backup_helpers, rollover_steps
 from tests.support.mesh.crl_helpers import request_crl_test_certificates
 from tests.support.mesh.guest_helpers import revoke
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
+from tests.support.mesh.storage_failure_helpers import simulate_full_disk
 from tests.support.revocation.clients import PROXIES, encode_header, issue
 from tests.support.revocation.cluster import Cluster, shortened_limits
 from workers.gateway.check import logic
@@ -249,3 +250,15 @@ def test_holders_that_a_restore_lost_are_revoked_by_name(cluster: Cluster) -> No
             checker = load(cluster[host])
             assert [judge(checker, leaf) for leaf in lost] == ["(revoked)"] * 3
             assert [judge(checker, leaf) for leaf in kept] == ["other", "member:birch", "forgotten"]
+
+
+def test_host_with_a_full_disk_refuses_what_is_revoked_meanwhile(cluster, monkeypatch):
+    atlas, cedar = cluster["atlas"], cluster["cedar"]
+    phone, lost = issue(atlas.broker, "phone"), issue(atlas.broker, "lost")
+    cluster.settle()
+    revoke(atlas.broker, lost.serial)
+    bundle = atlas.ask(Service.GATEWAY, GetTrustBundle(), Reply).bundle
+    with simulate_full_disk(cedar.broker, monkeypatch):
+        with pytest.raises(StorageError):
+            cedar.ask(Service.ROSTER_SYNC, InstallTrustBundle(bundle, "atlas"), Reply)
+        assert [judge(load(cedar), one.leaf) for one in (phone, lost)] == ["phone", "(revoked)"]
