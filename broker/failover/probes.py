@@ -17,6 +17,7 @@ from broker.failover.reachability import explain_unreachable_standby as why_shut
 from broker.failover.state import FailoverState
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node import peer_auth
+from broker.settings import takeover
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.units import Millis
 from broker.wire import failover_probes as wire
@@ -179,6 +180,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         doubled=tuple(failover.gossip.clones.find_cloned_hosts(now_ms))[:CLONES_MAX],
         visit=reachability.build_last_member_contact_report(failover, now_ms),
         features=failover.report_features(now_ms),
+        rules=takeover.describe(node.settings.failover),
     )
 
 

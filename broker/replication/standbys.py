@@ -11,6 +11,7 @@ from broker.ledger.rows import MemberRow
 from broker.node import standby_levels
 from broker.node.peer_auth import authorize_member, build_local_endpoint, get_mesh_domain
 from broker.replication.state import ReplicationState
+from broker.settings import takeover
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack, Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
@@ -199,13 +200,14 @@ def list_standbys(
     election = node.election
     assert election is not None
     leader = election.leader.host if election.leader else ""
+    lines = describe_standbys(replication, caller.now_ms, caller.now)
     return StandbyListView(
         host=node.host,
         phase=election.phase,
-        mode=election.config.mode,
+        mode=takeover.get_for_successor(node.settings.failover, lines).mode,
         term=node.term,
         primary=leader,
-        lines=describe_standbys(replication, caller.now_ms, caller.now),
+        lines=lines,
         powers=election.restriction(node.get_election_inputs(), caller.now_ms),
         withheld=election.withheld,
         silent_ms=election.silent_ms(caller.now_ms),
@@ -279,6 +281,7 @@ def _build_key_holder_list_entry(
         if line_state == "ready"
         else (),
         gaps=replication.find_gaps(host, now_ms) if line_state in {"ready", "locked"} else (),
+        rules=report.rules if report else None,
     )
 
 

@@ -136,6 +136,7 @@ def _build_status_view(
     pending = status.ledger.count_pending_approvals() if mesh is not None else 0
     primary = status.node.get_remote_primary_endpoint()
     problems = verdict.limit(health.problems)
+    standbys = describe_standbys(status.replication, caller.now_ms, caller.now) if mesh else ()
     return wire.StatusView(
         node=node,
         enrollment_open=bool(mesh and mesh.enrollment_open),
@@ -146,9 +147,7 @@ def _build_status_view(
         survives_until=survives_until,
         own=own,
         now=caller.now,
-        standbys=describe_standbys(status.replication, caller.now_ms, caller.now)
-        if mesh is not None
-        else (),
+        standbys=standbys,
         outage=health.outage,
         guests=_build_guests_summary(status, caller) if mesh is not None else None,
         devices=_build_devices_summary(status, caller) if mesh is not None else None,
@@ -157,7 +156,7 @@ def _build_status_view(
         scope=health.scope,
         problems=problems,
         root_key_note=root_key.format_reminder(status.authority),
-        takeover=takeover.predict(status, caller.now) if mesh is not None else None,
+        takeover=takeover.predict(status, standbys, caller.now) if mesh is not None else None,
         unshared=observe.list_unshared(status.sharing) if mesh is not None else (),
         has_older_primary=primary is not None
         and primary.host not in status.node.deployments.held_by,

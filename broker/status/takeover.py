@@ -1,19 +1,25 @@
 """Predict how a ready standby would replace the primary, by the rules of `broker.election`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from broker.authority import root_key
 from broker.node import presence
 from broker.node.state import NodeState
+from broker.settings import takeover
+from broker.settings.sections import FailoverSettings
 from broker.status.state import StatusState
 from broker.units import UnixSeconds
+from broker.wire.failover import StandbyListEntry
 from broker.wire.node import TakeoverMode, TakeoverOutlook
 
 
-def predict(status: StatusState, now: UnixSeconds) -> TakeoverOutlook:
-    """Return the outlook of a key holder. It assumes that all have the same `[failover]`."""
-    mode, settings = _predict_mode(status.node, now), status.node.settings
+def predict(
+    status: StatusState, lines: Iterable[StandbyListEntry], now: UnixSeconds
+) -> TakeoverOutlook:
+    """Return the outlook of a key holder, given its list of all key holders."""
+    settings = status.node.settings
+    mode = _predict_mode(status.node, takeover.get_for_successor(settings.failover, lines), now)
     return TakeoverOutlook(
         mode=mode,
         root_key=root_key.find_host(status.authority),
@@ -22,8 +28,7 @@ def predict(status: StatusState, now: UnixSeconds) -> TakeoverOutlook:
     )
 
 
-def _predict_mode(node: NodeState, now: UnixSeconds) -> TakeoverMode:
-    settings = node.settings.failover
+def _predict_mode(node: NodeState, settings: FailoverSettings, now: UnixSeconds) -> TakeoverMode:
     is_pair = node.get_election_inputs().others <= 1
     if settings.mode == "manual" or (is_pair and settings.lone_pair == "wait"):
         return "manual"

@@ -7,6 +7,7 @@ from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.ids import CAState, Count, Hex, Host, Role, Sequence, Term, Text, UnixSeconds
 from broker.wire.root_key import RootKeySharing
 from broker.wire.sharing import FailoverGap
+from broker.wire.signed_statements import TakeoverRules
 
 ROLE_CHANGE_TIMEOUT_MS = 15_000
 """A role change is one transaction, but the disk may be very slow."""
@@ -20,7 +21,8 @@ class StandbyListEntry(Body, frozen=True):
     for a grace period), `unreachable` (it sends heartbeats but cannot be reached at its advertised
     address) or `unready` (see `reason` and `hint`). `lag` is in journal rows, or null if unknown.
     `rank` is its position in the failover order, starting at 0. `missed_by` lists online members
-    that cannot reach it, and `gaps` what would be lost if it took over.
+    that cannot reach it, and `gaps` what would be lost if it took over. `rules` is null for the
+    answering node itself, and for one that has not reported them.
     """
 
     host: Host
@@ -37,6 +39,7 @@ class StandbyListEntry(Body, frozen=True):
     hint: Text = ""
     missed_by: tuple[Host, ...] = ()
     gaps: tuple[FailoverGap, ...] = ()
+    rules: TakeoverRules | None = None
 
 
 Drill = Literal["primary-loss", "expiry", "restore"]

@@ -4,7 +4,7 @@ A signed statement is equally valid whichever node relays it. It does not prove 
 primary is known to be recently alive only if its heartbeat is newer than one already seen.
 """
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
@@ -158,6 +158,17 @@ class LastMemberContact(Body, frozen=True):
     came: bool
 
 
+class TakeoverRules(Body, frozen=True):
+    """The `[failover]` settings that decide whether and when a key holder takes over."""
+
+    mode: Literal["automatic", "witnessed", "manual"]
+    witnesses: Count
+    lone_pair: Literal["caretaker", "wait", "take-over"]
+    tick_ms: Count
+    grace_ms: Count
+    stagger_ms: Count
+
+
 @with_schema_name("Claim")
 class KeyHolderRoleReport(Body, frozen=True):
     """A key holder's report of its own role and journal position, sent over mutual TLS.
@@ -166,7 +177,8 @@ class KeyHolderRoleReport(Body, frozen=True):
     `promotable` is false, it is skipped in the failover order, and `reason` says why. `called`
     means that an operator requested its promotion. `life` changes with each start of its broker.
     `doubled` lists key holders from which it sees two alternating `life` values. `visit` shows
-    whether members can reach it, and `features` what it provides; older releases omit both.
+    whether members can reach it, and `features` what it provides; older releases omit both, and
+    `rules`.
     """
 
     host: Host
@@ -184,3 +196,4 @@ class KeyHolderRoleReport(Body, frozen=True):
     doubled: Annotated[tuple[Host, ...], Meta(max_length=CLONES_MAX)] = ()
     visit: LastMemberContact | None = None
     features: Annotated[tuple[FeatureReport, ...], Meta(max_length=FEATURES_MAX)] | None = None
+    rules: TakeoverRules | None = None

@@ -1,6 +1,7 @@
 """The status predicts what the election then does."""
 
 import pytest
+from msgspec.structs import force_setattr
 
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
@@ -26,6 +27,10 @@ def test_prediction_comes_true(
 ) -> None:
     mesh = make_mesh("birch", *(["cedar"] if third else []), failover=TIMERS["failover"] | failover)
     mesh.nominate_standby("birch")
+    # Only the standby's settings count.
+    own = mesh["atlas"].broker.subsystems.node.settings.failover
+    force_setattr(own, "mode", "automatic" if failover else "manual")
+    force_setattr(own, "lone_pair", "take-over")
 
     def predict() -> set[str]:
         views = (mesh[h].ask(Service.CONSOLE, GetStatus(1), StatusView) for h in ("atlas", "birch"))

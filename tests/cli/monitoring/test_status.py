@@ -232,7 +232,7 @@ def test_status_does_not_duplicate_broker_warnings(
     console.answer(*STATUS, status(node=here, standbys=lines, warnings=(warning,), problems=coded))
     warnings = certmesh("status", "-v").out.partition("warning")[2]
     assert warnings.count(once) == 1
-    assert warnings.count("silent") == 1
+    assert warnings.count(" has been ") == 1
 
 
 def test_status_with_warnings_exits_3(console: FakeConsole, certmesh: Certmesh) -> None:

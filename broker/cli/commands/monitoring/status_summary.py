@@ -56,6 +56,8 @@ def _describe_role(view: StatusView, primary: str) -> str:
     node = view.node
     if node.put_out:
         return f"{node.host} was removed from the mesh; showing the last known state"
+    if node.role == "primary" and node.phase == "pending":
+        return f"{node.host} is the primary by its own records, but is not serving as the CA"
     if node.role == "primary":
         return f"{node.host} is the primary"
     leader = "the primary is unknown" if primary in {"", node.host} else f"{primary} is the primary"

@@ -25,6 +25,7 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_duration
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
+from broker.settings import takeover
 from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.settings.shared import FEATURES, get_value
 from broker.wire.console_api import DrillCheckResult, DrillReport
@@ -173,7 +174,8 @@ def _forecast_failover(
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
     settings = ctx.settings
     has_ocsp = settings.ocsp.enabled and bool(settings.listen.http) and not settings.broker.database
-    forecast = FailoverForecast(view, report, settings.failover, wall_clock_s(), has_ocsp)
+    failover = takeover.get_for_successor(settings.failover, view.lines)
+    forecast = FailoverForecast(view, report, failover, wall_clock_s(), has_ocsp)
     return forecast, (*forecast.iter_drill_results(), *_check_standby_ports(ctx, view))
 
 

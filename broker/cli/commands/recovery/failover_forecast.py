@@ -33,7 +33,7 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     Attributes:
         view: The failover order as this node sees it.
         report: The result of the simulated failover.
-        settings: This node's `[failover]` settings.
+        settings: The successor's `[failover]` settings.
         now: The current wall-clock time.
         has_ocsp: Whether this node answers OCSP without a database lease to rule out a rival.
     """
