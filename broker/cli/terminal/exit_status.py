@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from broker.display.formatting import escape_for_terminal
-from broker.errors import ErrorCode, MeshError
+from broker.errors import ErrorCode, InternalError, MeshError
 from broker.runtime.exit_codes import Exit
 
 EXIT_STATUSES: Mapping[ErrorCode, Exit] = MappingProxyType(
@@ -74,6 +74,10 @@ CRASH_CODE = "internal"
 CRASH_HINT = "rerun with -v to see the traceback, and report this as a bug"
 
 
+class NotReadyError(InternalError):
+    """The node did not become ready. That is no bug, but scripts know it by this code."""
+
+
 def get_exit_status_for_error_code(code: ErrorCode) -> Exit:
     """Return the exit status for an error code, or 1 if the code is not in the table."""
     return EXIT_STATUSES.get(code, Exit.FAILED)
@@ -83,7 +87,7 @@ def print_error_and_get_exit_status(
     command: str, error: MeshError, *, as_json: bool, adapt: Callable[[str], str] = str
 ) -> Exit:
     """Print `error` and return its exit status. `adapt` is as for `Screen`."""
-    code = error.code.value
+    code = "not_ready" if isinstance(error, NotReadyError) and not as_json else error.code.value
     print_error(
         command,
         code,
@@ -117,10 +121,8 @@ def print_error(
         problem |= {"reason": reason} if reason else {}
         sys.stdout.write(json.dumps(problem) + "\n")
         return
-    # This code also covers a failed unit or system command, which is no bug in certmesh.
-    label = "" if code == CRASH_CODE and hint != CRASH_HINT else f" ({code})"
     lines = [
-        f"{escape_for_terminal(command)}: failed{label}",
+        f"{escape_for_terminal(command)}: failed ({code})",
         *_format_labeled_lines("why", detail),
         *_format_labeled_lines("do", hint),
     ]

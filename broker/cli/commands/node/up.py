@@ -29,6 +29,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import control
 from broker.cli.service.unit import SystemdUnit
 from broker.cli.ssh import guard
+from broker.cli.terminal.exit_status import NotReadyError
 from broker.clock import boottime_ms
 from broker.display.duration import format_duration
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
@@ -116,7 +117,7 @@ def up(
         readiness = _wait_for_readiness(ctx, supervisor) if wait else NodeReadiness("")
     except MeshError as error:
         # A failed start always exits with status 1, whatever the underlying error.
-        raise InternalError(error.detail, hint=error.hint) from None
+        raise NotReadyError(error.detail, hint=error.hint) from None
     _print_node_started(
         ctx, readiness, running=running, changed=changed, took_s=(boottime_ms() - started_ms) / 1000
     )
