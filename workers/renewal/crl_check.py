@@ -19,12 +19,13 @@ import ssl
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from cryptography import x509
 
 from broker.clock import boottime_ms
 from broker.errors import MeshError, NotAMemberError
@@ -42,7 +43,8 @@ from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
 from broker.wire.revocation_checks import SITES_MAX, ReportSites
 from workers.renewal import logic
-from workers.renewal.client_paths import list_lan_targets
+from workers.renewal.client_paths import list_lan_targets, list_names
+from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
 from workers.shared.certificates.store import CertificateStore
@@ -59,6 +61,8 @@ HEAD_LENGTH: Final = 4096
 RETRY_MS: Final = 1_000
 CRL_ARRIVAL_MS: Final = 15_000
 """How long a site gets to enforce a CRL that may have been signed just now."""
+RELOAD_MS: Final = 5_000
+"""How long a service gets to finish a reload that it has accepted."""
 
 Pairs = dict[str, tuple[Path, Path] | None]
 
@@ -117,6 +121,27 @@ def probe_sites(settings: Settings, paths: Paths, primary: NodeEndpoint) -> Repo
         for site in settings.check.sites[:SITES_MAX]:
             by_state[_probe_site(parse_tls_probe_target(site), settings, pairs, 0)].append(site)
     return ReportSites(tuple(by_state["newest"]), tuple(by_state["none"]), tuple(by_state["shut"]))
+
+
+def find_outdated_port(
+    paths: Paths, primary: NodeEndpoint, targets: Sequence[str], sans: Sequence[str]
+) -> str | None:
+    """Return a target that checks an older CRL than this node's, "", or None if it is too early."""
+    with _fetch_test_certificates(paths, primary) as (_, _, pairs):
+        assert pairs["newest"] is not None
+        newest = x509.load_pem_x509_certificate(pairs["newest"][0].read_bytes())
+        if not is_serial_revoked(paths.trust / CRL_FILE, newest.serial_number):
+            return None
+        deadline_ms = boottime_ms() + RELOAD_MS
+        for target in targets:
+            for name in list_names(target, sans):
+                parsed = parse_tls_probe_target(target)
+                connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
+                while connect("always") != connect("newest") == connect("own") != logic.UNREACHABLE:
+                    if boottime_ms() >= deadline_ms:
+                        return target
+                    select.poll().poll(RETRY_MS)
+    return ""
 
 
 def _probe_crls_loaded_by_services(

@@ -432,5 +432,18 @@ def build_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> Lo
         lease_renewer=lease_renewer,
         roots=roots,
         call_ms=settings.renewal.peer_timeout.ms,
-        services=ServiceCertManager(paths, settings, membership, waiter, ctx.client.meter),
+        services=ServiceCertManager(
+            paths,
+            settings,
+            membership,
+            waiter,
+            ctx.client.meter,
+            lambda: _find_primary_for_test(ctx),
+        ),
     )
+
+
+def _find_primary_for_test(ctx: WorkerContext) -> NodeEndpoint | None:
+    """A timer member would exit before a test in the background has ended."""
+    mesh = None if has_once_flag() else ctx.node().mesh
+    return mesh.primary if mesh else None

@@ -26,6 +26,7 @@ from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.renewal import probe, service_renewal
+from workers.renewal.crl_verifier import FindPrimary
 from workers.renewal.hook import HookProcessWaiter
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
@@ -48,11 +49,12 @@ class ServiceCertManager:
         membership: Membership,
         waiter: HookProcessWaiter,
         meter: MetricsRecorder,
+        find_primary: FindPrimary = lambda: None,
     ) -> None:
         self._directory = paths.certificates / service_files.SERVICES_DIR
         store = CertificateStore(paths.certificates, membership.host)
         self._node = service_renewal.NodeContext(
-            paths, settings, waiter, meter, load_trusted_roots(membership), store
+            paths, settings, waiter, meter, load_trusted_roots(membership), store, find_primary
         )
         self._services: dict[str, tuple[int, service_renewal.ServiceRenewer | None]] = {}
         self._statuses: dict[str, tuple[int, ServiceStatus]] = {}

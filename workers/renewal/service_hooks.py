@@ -48,6 +48,8 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `edits_copies` means that the service's command changes or moves the files.
     `keeps_trust_files` means that its last run left the CA and CRL files as they were.
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
+    `crl_digest` identifies the CRL of the last reload. `is_crl_unverified` means that no test has
+    shown its revocations to hold, and `outdated_port` is where one has shown that they do not.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -58,6 +60,9 @@ class LoadRecord(msgspec.Struct, frozen=True):
     watched: Reload | None = None
     crashes: int = 0
     keeps_trust_files: bool = False
+    crl_digest: str = ""
+    is_crl_unverified: bool = False
+    outdated_port: str = ""
 
 
 class SharedReloads:
@@ -106,7 +111,9 @@ class ServiceHooks(HookSet):
         self._directory = paths.certificates / SERVICES_DIR / config.label
         self._record = self._directory / "trust-delivered"
         self._load_file = self._directory / "loaded.json"
-        self._edits_copies = self._read_load_record().edits_copies
+        record = self._read_load_record()
+        self._edits_copies = record.edits_copies
+        self.is_crl_unverified, self.outdated_port = record.is_crl_unverified, record.outdated_port
         self._copied_ahead: list[str] = []
 
     def begin_cert_add(self) -> None:
@@ -130,6 +137,33 @@ class ServiceHooks(HookSet):
             self._reloads.note_copy(self._config)
             result = self._send(DeployRequest(self._config.label, files))
             self._copied_ahead = [] if result.step else _digest(files)
+
+    def read_crl_versions(self) -> tuple[str, str]:
+        """Return digests of the CRL that the service was last told to load, and of the node's."""
+        return self._read_load_record().crl_digest, _digest_crl(self._read_ca_and_crl_files())
+
+    def record_crl_test(self, outdated_port: str) -> None:
+        self.is_crl_unverified, self.outdated_port = bool(outdated_port), outdated_port
+        self._update_load_record(is_crl_unverified=bool(outdated_port), outdated_port=outdated_port)
+
+    def request_crl_reload(self) -> bool:
+        """Make a reload due and return True, or give up the test if it would take a restart."""
+        loaded = self._read_load_record().trust
+        if loaded is None or self._config.restart or not trust_changes.may_reload(self._config):
+            self.record_crl_test(self.outdated_port)
+            return False
+        self._update_load_record(trust=replace(loaded, revocations=""))
+        return True
+
+    def _record_reload(self, trust_files: Mapping[str, bytes]) -> None:
+        before, loaded = self._read_load_record().trust, trust_changes.summarize(trust_files)
+        if self._config.probes and before and before.revocations != loaded.revocations:
+            self.is_crl_unverified = True
+        self._update_load_record(
+            trust=loaded,
+            crl_digest=_digest_crl(trust_files),
+            is_crl_unverified=self.is_crl_unverified,
+        )
 
     def recover_crashed_units(self) -> str:
         """Start the units that did not survive their last reload, once it is time to look.
@@ -211,7 +245,7 @@ class ServiceHooks(HookSet):
         # A failed deployment is retried as a whole.
         if has_trust_files and (is_deployment or not any(run.failed for run in runs)):
             if reload:
-                self._update_load_record(trust=trust_changes.summarize(trust_files))
+                self._record_reload(trust_files)
             replace_file_without_fsync(self._record, " ".join(_digest(trust_files)).encode())
         if is_deployment and self._config.place:
             may_edit = root_may_edit or bool(self._config.command)
@@ -339,3 +373,7 @@ def _read_certificate_files(live: Path) -> dict[str, bytes]:
 
 def _digest(trust_files: Mapping[str, bytes]) -> list[str]:
     return [hashlib.sha256(trust_files.get(name, b"")).hexdigest() for name in TRUST_FILES]
+
+
+def _digest_crl(trust_files: Mapping[str, bytes]) -> str:
+    return hashlib.sha256(trust_files.get("crl.pem", b"")).hexdigest()

@@ -33,6 +33,7 @@ from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from workers.renewal import helper_client, logic, probe
 from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.crl_verifier import CRLVerifier, FindPrimary
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy, get_next_check_ms
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
@@ -72,6 +73,7 @@ class NodeContext(msgspec.Struct, frozen=True):
     meter: MetricsRecorder
     roots: tuple[bytes, ...]
     store: CertificateStore
+    find_primary: FindPrimary
     reloads: SharedReloads = msgspec.field(default_factory=SharedReloads)
 
 
@@ -145,6 +147,7 @@ class ServiceRenewer:
         self._hooks = ServiceHooks(
             node.paths, node.settings, node.waiter, node.meter, config, node.reloads
         )
+        self._crl_verifier = CRLVerifier(node.paths, self._hooks, config.probes)
         self.units = list_units(config)
         is_slow = config.probe_wait_ms > probe.WAIT_MS
         self._deployer = CertificateDeployer(
@@ -226,7 +229,8 @@ class ServiceRenewer:
             if not self._renewal.failures:
                 self._renewal.due_ms = 0  # the new CRL may list this service
         now_ms = boottime_ms()
-        if now_ms < min(self._renewal.due_ms, self._trust.due_ms, self._check.due_ms):
+        due_ms = min(self._renewal.due_ms, self._trust.due_ms, self._check.due_ms)
+        if now_ms < due_ms and not self._crl_verifier.has_result:
             return False
         if not self._is_configured():
             return False  # removed while another service was being handled
@@ -239,6 +243,10 @@ class ServiceRenewer:
             self._attempt_renewal(issue)
         if now_ms >= self._trust.due_ms:
             self._deliver_trust_files()
+        with contextlib.suppress(errors.MeshError, OSError):  # the other tasks report these
+            verify = self._crl_verifier.advance
+            if not self._trust.error and verify(self._node.find_primary, self._deployer.store):
+                self._trust.due_ms = 0
         return self._write_status()
 
     def _check_deployment(self) -> None:
@@ -520,6 +528,9 @@ class ServiceRenewer:
             )
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
+        if port := self._hooks.outdated_port:
+            text = f"{port} still admits revoked clients; see the server's log, and reload it"
+            yield _Fault("failed", "reload", text)
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)
 

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import socket
 import ssl
 import subprocess
@@ -168,9 +169,20 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
     with run_server_process([program, "-c", str(config)], log, user="daemon") as pid:
         wait_for_port(node.port, log)
         pid_file.write_text(str(pid))
-        reload = ["/bin/sh", "-c", f"kill -HUP $(cat {pid_file})"]
+        reload = ["/bin/sh", "-c", f"for pid in $(cat {pid_file}); do kill -HUP $pid; done"]
         add("--probe", f"tcp://127.0.0.1:{node.port}", "--run-as", "daemon", "--", *reload)
         assert node.pool.certmesh("cert", "list")["services"][0]["served"] == "served"
         assert list_accepted() == {"kept", "lost"}
         node.pool.certmesh("guest", "revoke", "lost", "--yes")
         eventually(lambda: list_accepted() == {"kept"})
+
+        def read_state() -> str:
+            return json.loads(node.pool.run("cert", "list").stdout)["services"][0]["state"]
+
+        pid_file.write_text("")  # the reload now succeeds without reaching the server
+        node.pool.certmesh("guest", "revoke", "kept", "--yes")
+        eventually(lambda: read_state() == "failed", 120)
+        assert list_accepted() == {"kept"}
+        os.kill(pid, signal.SIGHUP)
+        eventually(lambda: read_state() == "served", 120)
+        assert not list_accepted()
