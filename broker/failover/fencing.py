@@ -50,6 +50,15 @@ def record_probe(
             _store(node, batch, Fence())
 
 
+def is_abandoned(node: NodeState, now_ms: Millis) -> bool:
+    """Return whether the mesh has plain members, and none still contacts this node."""
+    assert node.election is not None
+    inputs = node.get_election_inputs()
+    holders = set(inputs.get_key_holders_except(node.host))
+    contacts = node.election.contacts.list_recently_contacted_hosts(now_ms)
+    return inputs.others > len(holders) and contacts <= holders
+
+
 def overrule(failover: FailoverState, batch: Batch) -> None:
     """Ignore the rejections until the next restart, because a stolen standby may have sent them."""
     node = failover.node

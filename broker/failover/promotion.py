@@ -101,10 +101,19 @@ def _overrule_fence(
     failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
 ) -> PromotionAnswer:
     node, reason = failover.node, failover.node.explain_fence()
+    if fencing.is_abandoned(node, caller.now_ms):
+        raise WithheldError(
+            f"{node.host} cannot take over: {reason}, and no member contacts it; members never "
+            "follow a host that they know to be revoked",
+            hint="if the members are only offline, start one; if the CA survives nowhere else, "
+            "restore a backup on a new machine, which recovers the members and their revocations: "
+            "certmesh backup restore FILE --kit-file KIT",
+        )
     if not request.force:
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else: "
+            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else, "
+            "because you must then repeat the revocations made there: "
             "certmesh standby promote --force",
         )
     if request.dry_run:

@@ -20,15 +20,17 @@ from broker.wire.roster import (
     WhoAmI,
     WhoAmIAnswer,
 )
+from tests.support.mesh import backup_helpers
+from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
 
 
 @pytest.fixture
-def mesh(home: Path) -> Iterator[InProcessMesh]:
+def mesh(home: Path, request) -> Iterator[InProcessMesh]:
     """A primary with a standby and a member."""
     with install_fake_clock() as clock:
-        mesh = InProcessMesh.open(home, clock, "birch", "cedar")
+        mesh = getattr(request, "param", InProcessMesh).open(home, clock, "birch", "cedar")
         mesh.nominate_standby("birch")
         yield mesh
         for node in mesh.nodes.values():
@@ -109,7 +111,10 @@ def test_returning_former_primary_learns_it_was_revoked(
 
 @pytest.mark.long
 @pytest.mark.parametrize("host", ["atlas", "birch"])
-def test_revoked_key_holder_acts_as_the_ca_only_if_forced(mesh: InProcessMesh, host: str) -> None:
+@pytest.mark.parametrize("mesh", [AddressedMesh], indirect=True)
+def test_revoked_key_holder_returns_only_by_a_restore(mesh: AddressedMesh, host: str) -> None:
+    atlas = mesh["atlas"].broker
+    backup, kit = backup_helpers.take_backup(atlas), atlas.creation.recovery
     if host == "atlas":
         stop_primary_and_await_failover(mesh)
     mesh[host].down = True
@@ -127,12 +132,40 @@ def test_revoked_key_holder_acts_as_the_ca_only_if_forced(mesh: InProcessMesh, h
     with pytest.raises(NotPrimaryError):
         mesh[host].ask(Service.CONSOLE, RevokeMember("cedar", "", "ann"), RevocationAnswer)
     with pytest.raises(WithheldError):
-        mesh[host].ask(Service.CONSOLE, PromoteNode(), PromotionAnswer)
+        mesh[host].ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
 
-    primary.down = False
-    mesh[host].ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    mesh["birch"].down = mesh.has_mdns = True
+    restored = backup_helpers.restore_node_from_backup(mesh, backup, kit)
+    restore = restored.broker.subsystems.failover.restored
+    for _ in range(1_000):
+        mesh.run(1_000)
+        if restore.poll.decision_on_resuming_as_primary == "silent":
+            restored.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+        if mesh.is_active_primary(restored):
+            break
+    backup_helpers.run_until_restored_node_is_primary(mesh, restored, 60_000)
+    mesh.run(60_000)
+    followed = mesh["cedar"].broker.subsystems.node.mesh_view.bundle.head
+    assert (followed.primary, followed.term) == ("atlas", restored.broker.ledger.term)
+
+
+@pytest.mark.long
+def test_revocation_that_the_members_never_saw_can_be_overruled(mesh: InProcessMesh) -> None:
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    atlas.down = mesh["cedar"].down = True
     mesh.run(20_000)
-    assert mesh.is_active_primary(mesh[host])
+    birch.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    birch.ask(Service.CONSOLE, RevokeMember("atlas", "", "ann"), RevocationAnswer)
+    atlas.down = False
+    mesh.run(20_000)
+    birch.down, mesh["cedar"].down = True, False
+    mesh.run(60_000)
+    with pytest.raises(WithheldError):
+        atlas.ask(Service.CONSOLE, PromoteNode(), PromotionAnswer)
+    atlas.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    mesh.run(20_000)
+    assert mesh.is_active_primary(atlas)
 
 
 def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProcessMesh) -> None:

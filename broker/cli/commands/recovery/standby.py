@@ -244,6 +244,8 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
             to_json_value(answer) | {"changed": True, "dry_run": dry_run},
         )
         return Exit.OK
+    if force:
+        ctx.screen.print_note("repeat any revocations that only another key holder had")
     if answer.outcome == "asked":
         ctx.screen.print_note(answer.detail or "the primary was asked to hand over")
     node = poll_until_result_or_timeout(lambda: _get_node_status_if_primary(api), wait.ms)
