@@ -253,7 +253,7 @@ def describe_impact_on_non_mesh_clients(
         return (
             f"browsers, phones and other external clients need the next root {deadline}: {export}"
         )
-    summary = f"clients that trust only the old root keep working until {until}"
+    summary = f"clients that trust only the old root keep working until {until} or another rollover"
     if all_clients_accept:
         return f"{summary}; distribute the next root before then: {export}"
     when = "now" if switched else "before `finish`"

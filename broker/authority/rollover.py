@@ -28,7 +28,7 @@ from broker.certfiles.ca_certificate import get_name_constraints, has_critical_n
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
-from broker.display.formatting import format_date
+from broker.display.formatting import format_date, group_digits
 from broker.ledger.rows import MeshRow, RolloverRow
 from broker.pki.authority import CAProfile
 from broker.pki.chain import parse_der_certificate
@@ -408,6 +408,23 @@ def _build_rollover_view(
         outside=_describe_impact_on_external_clients(authority, row),
         ssh_away=ssh_away[: phases.HOSTS_IN_STATUS_MAX],
         ssh=ssh_rollover.describe_old_ssh_ca(authority.node, row),
+        cut_off=_describe_clients_of_earlier_root(authority, row, now),
+    )
+
+
+def _describe_clients_of_earlier_root(
+    authority: AuthorityState, row: RolloverRow, now: int
+) -> Text:
+    """A root's path length allows one cross-certificate below it, so a chain spans one rollover."""
+    earlier = authority.ledger.find_rollover_by_new_root_pin(row.retiring_pin)
+    cross = authority.ledger.get_rollover_cross_certificate(row.retiring_pin)
+    if earlier is None or not cross or find_earliest_not_after(cross) <= now:
+        return ""
+    export = "certmesh ca export" + " --next" * (row.phase == "trusting")
+    return (
+        f"clients that still trust only the root from before {format_date(earlier.started_at)} "
+        f"(sha256 {group_digits(earlier.retiring_pin[:16])} ...) fail from `finish` on, until "
+        f"they have the new root: {export}"
     )
 
 

@@ -117,9 +117,11 @@ def test_second_rollover_is_rejected_until_first_completes(mesh: RolloverMesh) -
     mesh.finish()
     with pytest.raises(ConflictError, match="not complete"):
         mesh.start()
+    assert not mesh.status().cut_off
     wait_until_old_ca_is_retired(mesh)
     old, new = start_rollover(mesh)
     assert old != new
+    assert mesh.status().cut_off
 
 
 def test_standby_cannot_finish_rollover(mesh: RolloverMesh) -> None:

@@ -171,11 +171,13 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
 
     All hosts renew. The old root is removed once no host needs it.
     """
+    api = ctx.create_api_client(STEP_TIMEOUT_MS)
     if not dry_run:
+        if ctx.is_interactive and not ctx.yes and (cut_off := api.call(GetRollover()).cut_off):
+            ctx.screen.print_note(cut_off)
         ctx.confirm(
             "Switch to the new CA? All hosts will renew now, and unused invites will be revoked."
         )
-    api = ctx.create_api_client(STEP_TIMEOUT_MS)
     result = ctx.unless_done(lambda: api.call(FinishRollover(dry_run=dry_run, force=force)))
     _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
     if result is None:
@@ -240,6 +242,8 @@ def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
             rows.append((label, abbreviate_list(hosts, MAX_HOSTS_SHOWN)))
     if view.outside:
         rows.append(("elsewhere", view.outside))
+    if view.cut_off:
+        rows.append(("warning", view.cut_off))
     if view.ssh:
         rows.append(("SSH", view.ssh))
     return [*rows, ("", view.detail)] if view.detail else rows
