@@ -60,6 +60,9 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
         if services := list_configs(ctx.paths.certificates / SERVICES_DIR):
             labels = ", ".join(service.label for service in services)
             question = f"Renewal will stop for these services: {labels}. {question}"
+        if ctx.settings.listen.check:
+            text = "once this host has left, a proxy that asks its check refuses every request"
+            ctx.screen.warn(ProblemCode.CHECK_DISABLED, text)
         ctx.confirm(question)
         # If the CA key is still here, the node was already removed, so skip the notification.
         notified = not ctx.paths.authority.exists() and _notify_ca_of_leave(
