@@ -159,7 +159,10 @@ def list_of_member(
             deployments.Deployment(member.host, "service", g.service, "unknown", names=g.names)
             for g in granted
         ]
-    if (report := get_member_ssh_status_report(node, member.member_id)) is not None:
+    report = get_member_ssh_status_report(node, member.member_id)
+    if member.role == "primary" and member.host != node.host:
+        report = node.deployments.get_host(member.member_id).ssh
+    if report is not None:
         entries.append(_describe_ssh(node, member.host, report, now))
     seen_at = now if member.host == node.host else member.last_seen_at
     entries = [replace(entry, offline=member.offline, observed_at=seen_at) for entry in entries]

@@ -62,6 +62,7 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         has_verified_sites=at.now_ms < health.roster.sites_until_ms
         and set() < set(saved.check.sites) <= set(health.roster.sites.enforcing),
         has_open_site=any(problem.code == Code.CHECK_BYPASSED for problem in lasting),
+        ssh=health.node.own_certificate.ssh if health.node.role == "primary" else None,
     )
 
 

@@ -70,7 +70,8 @@ class HostReport(Body, frozen=True):
     revocation check. `is_stalled` means that nothing checks its deployments. `problems` are those
     that only it can see, and `audience` is then a checksum of its own notification targets.
     `has_open_site` means that a site of its revocation check admits revoked certificates, and
-    `has_verified_sites` that all have recently refused one.
+    `has_verified_sites` that all have recently refused one. Only the primary sets `ssh`, because it
+    sends no heartbeats.
     """
 
     has_probes: bool = False
@@ -82,6 +83,7 @@ class HostReport(Body, frozen=True):
     has_open_site: bool = False
     has_verified_sites: bool = False
     check_sites: CheckSites = ()
+    ssh: SSHHostReport | None = None
 
 
 class Duties(Body, frozen=True):

@@ -238,3 +238,14 @@ def test_advice_for_a_members_open_site_names_the_host(mesh):
     mesh.run(40_000, until=lambda: list_codes(mesh["atlas"]))
     [problem] = mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
     assert split_remedy(problem)[1] == "on nas: certmesh doctor"
+
+
+def test_standby_shows_the_ssh_setup_of_the_primary(mesh):
+    mesh.nominate_standby("birch")
+    mesh["atlas"].deployments = ()
+    mesh["atlas"].report_own_certificate()
+    for state in ("served", "failed"):
+        report_ssh(mesh["atlas"], SSHHostReport(state))
+        mesh.run(15_000)
+        view = mesh["birch"].ask(Service.CONSOLE, ListDeployments("atlas"), DeploymentsView)
+        assert [one.state for one in view.deployments if one.kind == "ssh"] == [state]
