@@ -351,6 +351,7 @@ def handle_heartbeat_reply(
         raise NotAMemberError(f"{request.host} is not a key holder of this mesh")
     observation = msgspec.structs.replace(observation, is_reply=True)
     feed_peer_message_to_election(roster.failover, batch, observation, answer.gossip, caller.now_ms)
+    _announce_newer_bundle(node, batch, answer)
     journal_head_witness.save_newest_seen_journal_head(roster.audit, batch, caller.now_ms)
     _record_clock_offset(roster, caller, request)
     _update_primary_endpoint(roster, batch, request.host, answer)
@@ -376,15 +377,18 @@ def handle_heartbeat_reply(
     if request.host in {leader.host if leader is not None else "", node.host}:
         # A node renamed while offline mistakes the new owner of its old name for itself.
         lifecycle.apply_primary_signed_host_rename(roster, batch, answer.named)
+    return Ack()
+
+
+def _announce_newer_bundle(node: NodeState, batch: Batch, answer: HeartbeatAnswer) -> None:
+    """Call this before writing, because revocations must arrive even if the disk is full."""
+    view = node.mesh_view
     installed = (view.bundle.head.term, view.bundle.bundle_sequence) if view.bundle else (0, 0)
     offered = (answer.term, answer.bundle_sequence)
     is_plausible = answer.bundle_sequence and answer.term <= node.term
     if is_plausible and offered > max(installed, view.bundle_wanted):
-        # If this batch rolls back its event is lost, so the next reply must publish it again.
-        batch.on_rollback.append(partial(setattr, view, "bundle_wanted", view.bundle_wanted))
         view.bundle_wanted = offered
-        batch.publish(BundleChanged(answer.bundle_sequence))
-    return Ack()
+        batch.publish(BundleChanged(answer.bundle_sequence), even_on_rollback=True)
 
 
 @handler(by=Service.HEARTBEAT)
