@@ -168,6 +168,9 @@ def list_of_member(
     entries = [replace(entry, offline=member.offline, observed_at=seen_at) for entry in entries]
     if member.offline or node.deployments.get_host(member.member_id).is_stalled:
         return [_expire(entry, duties.get(node, member.member_id)) for entry in entries]
+    # Just after its own start, this node cannot tell yet whether a silent host is offline.
+    if member.host != node.host and presence.is_unconfirmed(node, member.member_id, seen_at, now):
+        return [_expire(entry, deployments.Duties()) for entry in entries]
     return entries
 
 

@@ -121,6 +121,12 @@ def is_offline(node: NodeState, row: MemberRow | None, now: UnixSeconds) -> bool
     return is_overdue(node, get_last_seen_time(node, row, now), timeout_s, row, now)
 
 
+def is_unconfirmed(node: NodeState, member_id: str, seen_at: int | None, now: int) -> bool:
+    """Return whether the last heartbeat is too old, without the allowance for a recent start."""
+    timeout_s = node.presence.get_timeout_s(member_id, compute_heartbeat_timeout_s(node))
+    return seen_at is not None and now - seen_at > timeout_s
+
+
 def is_overdue(
     node: NodeState, seen_at: UnixSeconds | None, timeout_s: int, row: MemberRow, now: UnixSeconds
 ) -> bool:

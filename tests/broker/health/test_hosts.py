@@ -249,3 +249,12 @@ def test_standby_shows_the_ssh_setup_of_the_primary(mesh):
         mesh.run(15_000)
         view = mesh["birch"].ask(Service.CONSOLE, ListDeployments("atlas"), DeploymentsView)
         assert [one.state for one in view.deployments if one.kind == "ssh"] == [state]
+
+
+def test_restart_does_not_revive_the_services_of_an_offline_host(mesh):
+    serve(mesh)
+    mesh.run(8_000)
+    mesh["nas"].down = True
+    mesh.run(60_000)
+    mesh["atlas"].restart()
+    assert get_state(mesh["atlas"]) == "unknown"
