@@ -420,7 +420,7 @@ def _describe_clients_of_earlier_root(
     cross = authority.ledger.get_rollover_cross_certificate(row.retiring_pin)
     if earlier is None or not cross or find_earliest_not_after(cross) <= now:
         return ""
-    export = "certmesh ca export" + " --next" * (row.phase == "trusting")
+    export = "certmesh ca export --next" if row.phase == "trusting" else "certmesh ca export"
     return (
         f"clients that still trust only the root from before {format_date(earlier.started_at)} "
         f"(sha256 {group_digits(earlier.retiring_pin[:16])} ...) fail from `finish` on, until "

@@ -118,9 +118,17 @@ def probe_sites(settings: Settings, paths: Paths, primary: NodeEndpoint) -> Repo
     by_state = defaultdict(list)
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         pairs["newest"] = pairs["always"]  # a CRL that is on its way must not let the test in
+        is_conclusive = _is_on_own_crl(paths, pairs["always"])  # not just after a CA switch
         for site in settings.check.sites[:SITES_MAX]:
             by_state[_probe_site(parse_tls_probe_target(site), settings, pairs, 0)].append(site)
-    return ReportSites(tuple(by_state["newest"]), tuple(by_state["none"]), tuple(by_state["shut"]))
+    admitting = tuple(by_state["none"]) if is_conclusive else ()
+    return ReportSites(tuple(by_state["newest"]), admitting, tuple(by_state["shut"]))
+
+
+def _is_on_own_crl(paths: Paths, pair: tuple[Path, Path] | None) -> bool:
+    assert pair is not None
+    leaf = x509.load_pem_x509_certificate(pair[0].read_bytes())
+    return is_serial_revoked(paths.trust / CRL_FILE, leaf.serial_number)
 
 
 def find_outdated_port(
@@ -128,9 +136,7 @@ def find_outdated_port(
 ) -> str | None:
     """Return a target that checks an older CRL than this node's, "", or None if it is too early."""
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
-        assert pairs["newest"] is not None
-        newest = x509.load_pem_x509_certificate(pairs["newest"][0].read_bytes())
-        if not is_serial_revoked(paths.trust / CRL_FILE, newest.serial_number):
+        if not _is_on_own_crl(paths, pairs["newest"]):
             return None
         deadline_ms = boottime_ms() + RELOAD_MS
         for target in targets:

@@ -529,7 +529,7 @@ class ServiceRenewer:
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
         if port := self._hooks.outdated_port:
-            text = f"{port} still admits revoked clients; see the server's log, and reload it"
+            text = f"{port} admitted revoked clients at the last test; see its log, and reload it"
             yield _Fault("failed", "reload", text)
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)

@@ -80,7 +80,7 @@ _short_chain_option = click.option(
 _output_option = click.option("-o", "--output", default="", metavar="FILE", help="Output file.")
 
 
-@click.group(cls=CommandGroup, commands=(invite, probe))
+@click.group(cls=CommandGroup, commands=(invite, probe, revoke))
 def guest() -> None:
     """Manage certificates for devices and ACME clients.
 
@@ -501,6 +501,3 @@ def grant(
         label = get_service_name(label)
         ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {label}")
         ctx.screen.print_note(f"otherwise, run there with its options: certmesh cert add {label}")
-
-
-guest.add_command(revoke)
