@@ -9,7 +9,7 @@ from broker.backup.state import BackupState
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
-from broker.failover import lost_revocations, member_queries, post_restore
+from broker.failover import fencing, lost_revocations, member_queries, post_restore
 from broker.wire import backup as wire
 from broker.wire.base import Ack
 from broker.wire.codec import convert_error_to_reply, encode
@@ -105,6 +105,7 @@ def list_members_to_poll_after_restore(
             )
             for endpoint in post_restore.pick_endpoints_to_poll(backups.failover, caller.now_ms)
             or member_queries.pick_due_for_fetch(backups.failover, caller.now_ms)
+            or fencing.take_poll(backups.failover)
         )
     )
 
@@ -135,7 +136,7 @@ def record_member_bundle_after_restore(
         return Ack()
     if backups.node.hold_reason():
         post_restore.record_poll_answer(failover, batch, host, body, request.bundle)
-    else:
+    elif not fencing.record_bundle(failover, batch, host, body, caller.now_ms):
         lost_revocations.recover_from_member_bundle(failover, batch, caller, host, body)
     return Ack()
 

@@ -2,10 +2,12 @@
 
 Such a host still has the CA key, and its journal does not have its own revocation. Services and
 SSH servers would accept whatever it signed. It therefore stops at another key holder's word, and
-remembers that across restarts.
+remembers that across restarts. A primary that nobody contacts also asks a few members for their
+trust bundles, because every key holder that it knows may be gone.
 """
 
 from functools import partial
+from itertools import islice
 
 import msgspec
 
@@ -15,9 +17,14 @@ from broker.failover.state import FailoverState
 from broker.failover.takeover import apply_election_effects
 from broker.node.state import Fence, NodeState, Rejection
 from broker.units import Millis
+from broker.wire.events import RosterSyncRequested
 from broker.wire.failover_probes import PeerProbeResult
+from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
+from broker.wire.roster import TrustBundleContents
 
 LOCAL_FENCE = "fence"
+POLL_EVERY_MS, POLLED_MAX, CANDIDATES_MAX = 10_000, 4, 200
 
 
 def load(node: NodeState) -> None:
@@ -37,17 +44,63 @@ def record_probe(
         node.mesh_view.rejected_by[probe.host] = rejection
         if node.hold_reason() or not _has_current_certificate(node):
             return  # as after a restore, the rejection may concern an identity that it has given up
-        fence = Fence(node.membership.member_id, probe.host, rejection)
-        if node.fenced_by in {"", probe.host} and fence != node.fence:
-            _store(node, batch, fence)
-        if node.election.is_serving_as_primary:
-            effects = node.election.suspend(node.explain_fence(), now_ms)
-            apply_election_effects(failover, batch, effects, now_ms)
+        _stop(failover, batch, Fence(node.membership.member_id, probe.host, rejection), now_ms)
     elif probe.claim is not None:
         if node.role == "primary":  # a standby learns this from its heartbeats
             node.mesh_view.rejected_by.pop(probe.host, None)
         if node.fenced_by == probe.host:
             _store(node, batch, Fence())
+
+
+def plan_poll(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
+    """On an isolated primary, choose the members to ask whether it was revoked."""
+    node, poll = failover.node, failover.fence_poll
+    if node.role != "primary" or now_ms - max(poll.at_ms, failover.core.started_ms) < POLL_EVERY_MS:
+        return
+    poll.at_ms, poll.due = now_ms, ()
+    if node.election is None or node.election.contacts.list_recently_contacted_hosts(now_ms):
+        return
+    if node.hold_reason() or failover.overruled or not node.get_other_key_holder_endpoints():
+        return
+    rows = filter(None, map(node.ledger.member, islice(node.presence.ids(), CANDIDATES_MAX)))
+    members = (row.endpoint for row in rows if (row.state, row.role) == ("active", "member"))
+    if endpoints := [one for one in members if one.addresses and one.enroll_port]:
+        first = now_ms // POLL_EVERY_MS * POLLED_MAX % len(endpoints)
+        poll.due = tuple(endpoints[first:] + endpoints[:first])[:POLLED_MAX]
+        batch.publish(RosterSyncRequested())
+
+
+def take_poll(failover: FailoverState) -> tuple[NodeEndpoint, ...]:
+    poll = failover.fence_poll
+    due, poll.due = poll.due, ()
+    poll.asked |= {endpoint.host for endpoint in due}
+    return due
+
+
+def record_bundle(
+    failover: FailoverState, batch: Batch, host: str, body: TrustBundleContents, now_ms: Millis
+) -> bool:
+    """Stop if a polled member's verified bundle revokes this node. Return whether it was polled."""
+    node, poll = failover.node, failover.fence_poll
+    if host not in poll.asked or node.membership is None:
+        return False
+    poll.asked -= {host}
+    if (own_id := node.membership.member_id) in body.revoked_members:
+        is_name_taken = any(holder.endpoint.host == node.host for holder in body.key_holders)
+        reason = Reason.MEMBER_NAME_TAKEN if is_name_taken else ""
+        fence = Fence(own_id, host, Rejection(f"{node.host} was revoked", reason))
+        node.mesh_view.keep_unstored_bundle(body)
+        _stop(failover, batch, fence, now_ms)
+    return True
+
+
+def _stop(failover: FailoverState, batch: Batch, fence: Fence, now_ms: Millis) -> None:
+    node = failover.node
+    if node.fenced_by in {"", fence.host} and fence != node.fence:
+        _store(node, batch, fence)
+    if node.election is not None and node.election.is_serving_as_primary:
+        effects = node.election.suspend(node.explain_fence(), now_ms)
+        apply_election_effects(failover, batch, effects, now_ms)
 
 
 def is_abandoned(node: NodeState, now_ms: Millis) -> bool:

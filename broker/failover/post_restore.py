@@ -27,7 +27,7 @@ from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_C
 from broker.wire.ids import Host
 from broker.wire.node import NodeEndpoint
 from broker.wire.problems import Problem, ProblemCode
-from broker.wire.roster import SignedTrustBundle, TrustBundleContents
+from broker.wire.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 
 LOCAL_RESTORED = "restored"
 HOSTS_LISTED_MAX = 8
@@ -134,7 +134,7 @@ def _adopt_bundle_if_newer(
     known = failover.node.mesh_view.bundle
     if mark.rolled_back:
         return  # the recovery may be canceled, and then the node goes on with its own roster
-    if known is None or _get_bundle_term_and_sequence(body) > _get_bundle_term_and_sequence(known):
+    if known is None or get_bundle_version(body) > get_bundle_version(known):
         failover.node.mesh_view.bundle, failover.node.mesh_view.bundle_bytes = body, raw
 
 
@@ -318,7 +318,3 @@ def _find_newest_endpoint_of_host(failover: FailoverState, host: str) -> NodeEnd
         return member.endpoint
     primary = find_primary_endpoint(bundle) if bundle is not None else None
     return primary if primary is not None and primary.host == host else None
-
-
-def _get_bundle_term_and_sequence(body: TrustBundleContents) -> tuple[int, int]:
-    return (body.head.term, body.bundle_sequence)

@@ -19,6 +19,7 @@ from broker.units import Millis
 from broker.wire import signed_statements
 from broker.wire.base import Body
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
+from broker.wire.node import NodeEndpoint
 from broker.wire.notifications import NotifiedAlert
 from broker.wire.problems import HealthProblems
 from broker.wire.replacement import ServiceSteps
@@ -112,6 +113,14 @@ class RestoreProgress(msgspec.Struct):
         return f"{self.cause}; {self.poll.status_text}"
 
 
+class FencePoll(msgspec.Struct):
+    """The members that an isolated primary is about to ask, or has asked, for their bundles."""
+
+    at_ms: int = 0
+    due: tuple[NodeEndpoint, ...] = ()
+    asked: frozenset[str] = frozenset()
+
+
 class MemberBundleFetchProgress(msgspec.Struct):
     """Progress of fetching a member's trust bundle to look for revocations this primary lost.
 
@@ -202,6 +211,7 @@ class FailoverState(Subsystem):
     )
     stored_election: PersistedElectionState | None = None
     restored: RestoreProgress | None = None
+    fence_poll: FencePoll = msgspec.field(default_factory=FencePoll)
     bundle_queries: dict[str, MemberBundleFetchProgress] = msgspec.field(default_factory=dict)
     probe_history: dict[str, ProbeHistory] = msgspec.field(default_factory=dict)
     address_leads: dict[tuple[str, str], tuple[str, ...]] = msgspec.field(default_factory=dict)

@@ -29,7 +29,7 @@ from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
 from broker.wire.ids import Role, UnixSeconds
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.roster import KeyHolder, TrustBundleContents
+from broker.wire.roster import KeyHolder, TrustBundleContents, get_bundle_version
 
 UNFINISHED_RECOVERIES_MAX = 8
 CLONE_TRACKING_HOSTS_MAX = 10_000
@@ -104,6 +104,9 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     notify_delegation: AlertDelegationToPrimary | None = None
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
     unanswered: dict[str, int] = msgspec.field(default_factory=dict)
+
+    def keep_unstored_bundle(self, body: TrustBundleContents) -> None:
+        self.unstored_bundle = max(body, self.unstored_bundle or body, key=get_bundle_version)
 
 
 class PendingPrimaryHandover(msgspec.Struct, frozen=True):
@@ -282,7 +285,7 @@ class NodeState(Subsystem):
         if self.role == "primary" and self.fenced_by:
             raise NotPrimaryError(
                 f"{self.explain_fence()}, so it no longer acts as the CA",
-                hint=f"use {self.fenced_by}; to see how to rejoin: certmesh status",
+                hint="use the current primary; to see how to rejoin: certmesh status",
             )
         if self.role == "primary":
             raise NotPrimaryError(

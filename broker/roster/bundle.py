@@ -81,8 +81,7 @@ def verify_and_install_trust_bundle(
             installed.bundle_sequence, installed.head.term, changed=False
         )
     batch.installing = body
-    unstored = node.mesh_view.unstored_bundle or body
-    node.mesh_view.unstored_bundle = max(body, unstored, key=_get_version)
+    node.mesh_view.keep_unstored_bundle(body)
     # Record the bundle's term: this node may have to take over without ever getting its rows.
     observation = PeerObservation(request.source, term=body.head.term, is_reply=True)
     feed_peer_message_to_election(
@@ -123,11 +122,9 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
 def get_newest_verified(node: NodeState) -> wire.TrustBundleContents | None:
     """Return the bundle whose revocations apply, even if this node could not store it."""
     view = node.mesh_view
-    return max(filter(None, (view.bundle, view.unstored_bundle)), key=_get_version, default=None)
-
-
-def _get_version(body: wire.TrustBundleContents) -> tuple[int, int]:
-    return body.head.term, body.bundle_sequence
+    return max(
+        filter(None, (view.bundle, view.unstored_bundle)), key=wire.get_bundle_version, default=None
+    )
 
 
 def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundleContents) -> None:
@@ -169,7 +166,7 @@ def _check_offered_bundle_is_newer(
 
     Raises: BundleRejectedError: It is older, or has different content under the same version.
     """
-    old, new = _get_version(installed), _get_version(offered)
+    old, new = wire.get_bundle_version(installed), wire.get_bundle_version(offered)
     if new < old:
         raise BundleRejectedError(
             f"{source} offered bundle {new}, but this host already has {old}",

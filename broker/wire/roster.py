@@ -241,6 +241,10 @@ class TrustBundleContents(Body, frozen=True):
     ssh_pins: Annotated[tuple[ids.Hex, ...], Meta(max_length=SSH_PINS_MAX)] = ()
 
 
+def get_bundle_version(body: TrustBundleContents) -> tuple[int, int]:
+    return body.head.term, body.bundle_sequence
+
+
 BUNDLE_LABEL = b"certmesh bundle 1\x00"
 """Prefixed to the body before signing, so that no other signed data can pass as a bundle."""
 

@@ -192,3 +192,16 @@ def test_replaced_primary_is_not_told_to_evict_its_replacement(mesh: InProcessMe
     with pytest.raises(RevokedError) as raised:
         mesh["birch"].ask(Service.GATEWAY, probe, HelloAnswer)
     assert raised.value.reason == "member.name_taken"
+
+
+@pytest.mark.long
+def test_former_primary_learns_of_its_revocation_from_a_member(mesh: InProcessMesh) -> None:
+    atlas = mesh["atlas"]
+    mesh.run(2_000)
+    stop_primary_and_await_failover(mesh)
+    mesh.primary().ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    revoke_member_and_propagate(mesh, "atlas", "replaced")
+    mesh["birch"].down, atlas.down = True, False
+    mesh.run(30_000)
+    assert get_node_status(atlas).node.put_out
+    assert not mesh.is_active_primary(atlas)
