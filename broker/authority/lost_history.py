@@ -79,11 +79,12 @@ def find_recent_restore(node: NodeState, now: int) -> UnixSeconds | None:
 def revoke_name(node: NodeState, batch: Batch, name: str, reason: str, actor: str) -> bool:
     """Revoke any lost host or device with this name, and return whether that changed anything.
 
-    A name that is in use is spared, because its holder's own certificates would match too.
+    The name of a host or of an older guest is spared, because their certificates would match too.
     """
     ledger, at = node.ledger, find_recent_restore(node, batch.now)
-    is_in_use = ledger.member_by_host(name) or ledger.find_active_guest_by_label(name)
-    if at is None or is_in_use or not is_possible_name(name):
+    if at is None or ledger.member_by_host(name) or not is_possible_name(name):
+        return False
+    if (guest := ledger.find_active_guest_by_label(name)) and guest.created_at < at:
         return False
     if ledger.is_guest_revoked(holder_id := lost_holders.make_id(name, at)):
         return False

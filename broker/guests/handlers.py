@@ -215,7 +215,7 @@ def handle_revoke_guest_request(
         raise MalformedMessageError("give either a serial number or an account, not both")
     ledger = guests.ledger
     guest = lookup.find(ledger, request.label)
-    if guest is None:
+    if guest is None or request.force:
         return _revoke_lost(guests, batch, request)
     lookup.require_unambiguous(ledger, request.label, guest)
     reason = format_revocation_reason(request.reason, compromised=request.compromised)
@@ -260,12 +260,16 @@ def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) ->
         raise NotFoundError(
             f"{name} is a host, not a device", hint=f"certmesh member revoke {name}"
         )
+    at = lost_history.find_recent_restore(node, batch.now)
+    known = guests.ledger.find_active_guest_by_label(name)
+    if known is not None and (at is None or known.created_at < at):
+        raise ConflictError(f"no restore has lost {name}", hint="repeat this without --force")
     if (
         not request.force
         or request.serial
         or request.account
         or not lost_history.is_possible_name(name)
-        or lost_history.find_recent_restore(node, batch.now) is None
+        or at is None
     ):
         raise _build_guest_not_found_error(guests, name, batch.now)
     if not lost_history.revoke_name(node, batch, name, request.reason, request.operator):

@@ -241,8 +241,8 @@ def test_holders_that_a_restore_lost_are_revoked_by_name(cluster: Cluster) -> No
     send(RevokeGuest("added-again"))
     send(RevokeGuest("replaced"))
     cluster.run(2_000)
-    send(RevokeGuest("forgotten", force=True))
     kept.append(issue(cluster["atlas"].broker, "forgotten").leaf)
+    send(RevokeGuest("forgotten", force=True))
     for event in (lambda: None, roll_back):
         event()
         cluster.run(30_000)

@@ -21,7 +21,6 @@ from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import (
     GetGuest,
-    GuestView,
     RevokeGuest,
 )
 from broker.wire.problems import ProblemCode
@@ -34,7 +33,7 @@ from broker.wire.problems import ProblemCode
 @click.option(
     "--account", default="", metavar="ID", help="Revoke only this ACME account and what it ordered."
 )
-@click.option("--force", is_flag=True, help="Accept a name that the CA has lost in a restore.")
+@click.option("--force", is_flag=True, help="Revoke only the device that a restore has lost.")
 @compromised_option
 @pass_session
 def revoke(
@@ -61,14 +60,7 @@ def revoke(
         account=_parse_hex(account, "--account"),
         compromised=compromised,
     )
-    try:
-        view = ctx.create_api_client().call(GetGuest(label))  # fail before prompting
-    except NotFoundError:
-        if not force:
-            raise
-        changed = _revoke_lost(ctx, request)
-    else:
-        changed = _revoke_known(ctx, request, view)
+    changed = _revoke_lost(ctx, request) if force else _revoke_known(ctx, request)
     report = enforcement.Report(ctx)
     payload = report.finish(["proxies"], label)
     if ctx.json:
@@ -87,7 +79,7 @@ def _revoke_lost(ctx: CLIContext, request: RevokeGuest) -> bool:
         ctx.screen.line(f"revoked {target}")
     ctx.screen.warn(
         ProblemCode.ACCESS_REMAINS,
-        f"the CA has no record of {request.label}, so check the spelling. Only the revocation "
+        "the CA has no record of that device, so check the spelling. Only the revocation "
         "check refuses it by name; for the CRL and OCSP, or to block its key, also run: "
         + ctx.format_command("cert revoke FILE" + " --compromised" * request.compromised),
         request.label,
@@ -95,7 +87,8 @@ def _revoke_lost(ctx: CLIContext, request: RevokeGuest) -> bool:
     return result is not None
 
 
-def _revoke_known(ctx: CLIContext, request: RevokeGuest, view: GuestView) -> bool:
+def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
+    view = ctx.create_api_client().call(GetGuest(request.label))  # fail before prompting
     label, serial, account = request.label, request.serial, request.account
     target = f"certificate {serial} of {label}" if serial else f"{label} and all its certificates"
     if account:
