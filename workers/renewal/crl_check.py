@@ -131,23 +131,31 @@ def _is_on_own_crl(paths: Paths, pair: tuple[Path, Path] | None) -> bool:
     return is_serial_revoked(paths.trust / CRL_FILE, leaf.serial_number)
 
 
-def find_outdated_port(
-    paths: Paths, primary: NodeEndpoint, targets: Sequence[str], sans: Sequence[str]
-) -> str | None:
-    """Return a target that checks an older CRL than this node's, "", or None if it is too early."""
+def probe_service(
+    paths: Paths,
+    primary: NodeEndpoint,
+    targets: Sequence[str],
+    sans: Sequence[str],
+    known_readers: Sequence[str],
+) -> logic.CRLTest | None:
+    """Test each port under each name. Return None if this node lacks the newest CRL itself."""
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
-        deadline_ms = boottime_ms() + RELOAD_MS
+        readers = set(known_readers)
         for target in targets:
             for name in list_names(target, sans):
-                parsed = parse_tls_probe_target(target)
+                parsed, path = parse_tls_probe_target(target), f"{target} {name}"
                 connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
-                while connect("always") != connect("newest") == connect("own") != logic.UNREACHABLE:
+                faults = {"old", "none"} if path in readers else {"old"}
+                deadline_ms = boottime_ms() + RELOAD_MS
+                while (state := logic.infer_crl_after_reload(connect)) in faults:
                     if boottime_ms() >= deadline_ms:
-                        return target
+                        return logic.CRLTest(target, tuple(sorted({*readers, path})))
                     select.poll().poll(RETRY_MS)
-    return ""
+                if state == "newest":
+                    readers.add(path)
+    return logic.CRLTest("", tuple(sorted(readers)))
 
 
 def _probe_crls_loaded_by_services(

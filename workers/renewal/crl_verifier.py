@@ -1,8 +1,8 @@
-"""After a revocation, test that the reload has made a service load the new CRL.
+"""Test that a reload has made a service load the current CRL.
 
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
-test runs in a daemon thread, and is repeated until the service passes it. A service that checks no
-CRL passes at once.
+test runs in a daemon thread, and is repeated until the service passes it. A service that has
+checked no CRL since `cert add` passes at once.
 """
 
 import threading
@@ -12,6 +12,7 @@ from contextlib import suppress
 from broker.errors import MeshError
 from broker.runtime.paths import Paths
 from broker.wire.node import NodeEndpoint
+from workers.renewal.logic import CRLTest
 from workers.renewal.service_hooks import ServiceHooks
 from workers.shared.certificates.store import CertificateStore
 
@@ -24,26 +25,26 @@ class CRLVerifier:
     def __init__(self, paths: Paths, hooks: ServiceHooks, targets: Sequence[str]) -> None:
         self._paths, self._hooks, self._targets = paths, hooks, targets
         self._thread: threading.Thread | None = None
-        self._outdated: str | None = None
+        self._result: CRLTest | None = None
         self._versions = "", ""
 
     @property
     def has_result(self) -> bool:
-        return self._outdated is not None
+        return self._result is not None
 
     def advance(self, find_primary: FindPrimary, store: CertificateStore) -> bool:
         """Record a finished test or start one. Return whether the service needs a reload."""
         hooks = self._hooks
         if not hooks.is_crl_unverified or (self._thread and self._thread.is_alive()):
             return False
-        outdated, self._outdated = self._outdated, None
+        result, self._result = self._result, None
         tested, self._versions = self._versions, hooks.read_crl_versions()
-        if outdated is not None and tested == self._versions:
+        if result is not None and tested == self._versions:
             loaded, current = tested
             # The test needs the very newest CRL, which is not loaded if it revokes nothing more.
-            if outdated and loaded != current:
+            if result.outdated_port and loaded != current:
                 return hooks.request_crl_reload()
-            hooks.record_crl_test(outdated)
+            hooks.record_crl_test(result)
         elif (primary := find_primary()) and (live := store.load_live_certificate()):
             arguments = (primary, live.sans)
             self._thread = threading.Thread(target=self._test, args=arguments, daemon=True)
@@ -51,7 +52,10 @@ class CRLVerifier:
         return False
 
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
-        from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until a revocation)
+        from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)
 
+        readers = self._hooks.crl_test.readers
         with suppress(MeshError, OSError):
-            self._outdated = crl_check.find_outdated_port(self._paths, primary, self._targets, sans)
+            self._result = crl_check.probe_service(
+                self._paths, primary, self._targets, sans, readers
+            )

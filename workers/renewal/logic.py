@@ -5,6 +5,7 @@ the previous certificate and key are restored, if they exist and the settings al
 is reported until it is fixed.
 """
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal
 
@@ -397,6 +398,27 @@ def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CR
     if connect("always") != baseline:
         return "old"
     return "open" if connect("none") == baseline else "none"
+
+
+class CRLTest(msgspec.Struct, frozen=True):
+    """A port that admits revoked clients, or "", and the ports and names known to check a CRL."""
+
+    outdated_port: str = ""
+    readers: tuple[str, ...] = ()
+
+
+def infer_crl_after_reload(connect: Callable[[str], ServiceResponse]) -> CRLState:
+    """Like the function above, but `shut` wherever the responses prove nothing about a CRL file.
+
+    A site may refuse this host too. A 403 comes from the revocation check, which has its own test.
+    """
+    connect = functools.cache(connect)
+    state = infer_crl_loaded_by_service(connect)
+    if state == "none" and connect("own").startswith("HTTP/"):
+        return judge_refusal(connect("own"))
+    if state in {"newest", "old"} and connect("always").startswith((UNREACHABLE, "HTTP/1.1 403")):
+        return "shut"
+    return state
 
 
 def infer_crl_enforced_by_proxy(connect: Callable[[str], ServiceResponse]) -> CRLState:

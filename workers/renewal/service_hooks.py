@@ -34,7 +34,7 @@ from broker.wire.json_files import decode_json
 from workers.renewal import helper_client, trust_changes
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
-from workers.renewal.logic import FailedStep
+from workers.renewal.logic import CRLTest, FailedStep
 
 COMPARE_EVERY_S = 900
 """For files that only the root helper can see. Each comparison starts a process."""
@@ -49,7 +49,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `keeps_trust_files` means that its last run left the CA and CRL files as they were.
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
     `crl_digest` identifies the CRL of the last reload. `is_crl_unverified` means that no test has
-    shown its revocations to hold, and `outdated_port` is where one has shown that they do not.
+    shown its revocations to hold, and `crl_test` is the last result.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -62,7 +62,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     keeps_trust_files: bool = False
     crl_digest: str = ""
     is_crl_unverified: bool = False
-    outdated_port: str = ""
+    crl_test: CRLTest = CRLTest()
 
 
 class SharedReloads:
@@ -113,12 +113,13 @@ class ServiceHooks(HookSet):
         self._load_file = self._directory / "loaded.json"
         record = self._read_load_record()
         self._edits_copies = record.edits_copies
-        self.is_crl_unverified, self.outdated_port = record.is_crl_unverified, record.outdated_port
+        self.is_crl_unverified, self.crl_test = record.is_crl_unverified, record.crl_test
         self._copied_ahead: list[str] = []
 
     def begin_cert_add(self) -> None:
         """Let the next deployment do what only `cert add` may, even after a long approval."""
-        self._update_load_record(is_adding=True)
+        self.crl_test = CRLTest()
+        self._update_load_record(is_adding=True, crl_test=self.crl_test)
 
     def find_pending_ca_or_crl_change_event(self) -> str:
         """Return `ca_changed` or `crl_changed` if the service has an outdated file, else ""."""
@@ -142,25 +143,26 @@ class ServiceHooks(HookSet):
         """Return digests of the CRL that the service was last told to load, and of the node's."""
         return self._read_load_record().crl_digest, _digest_crl(self._read_ca_and_crl_files())
 
-    def record_crl_test(self, outdated_port: str) -> None:
-        self.is_crl_unverified, self.outdated_port = bool(outdated_port), outdated_port
-        self._update_load_record(is_crl_unverified=bool(outdated_port), outdated_port=outdated_port)
+    def record_crl_test(self, result: CRLTest) -> None:
+        self.is_crl_unverified, self.crl_test = bool(result.outdated_port), result
+        self._update_load_record(is_crl_unverified=self.is_crl_unverified, crl_test=result)
 
     def request_crl_reload(self) -> bool:
         """Make a reload due and return True, or give up the test if it would take a restart."""
         loaded = self._read_load_record().trust
         if loaded is None or self._config.restart or not trust_changes.may_reload(self._config):
-            self.record_crl_test(self.outdated_port)
+            self.record_crl_test(self.crl_test)
             return False
         self._update_load_record(trust=replace(loaded, revocations=""))
         return True
 
-    def _record_reload(self, trust_files: Mapping[str, bytes]) -> None:
-        before, loaded = self._read_load_record().trust, trust_changes.summarize(trust_files)
-        if self._config.probes and before and before.revocations != loaded.revocations:
-            self.is_crl_unverified = True
+    def _record_reload(self, trust_files: Mapping[str, bytes], event: str) -> None:
+        self.is_crl_unverified = bool(self._config.probes and self._read_record())
+        if event == "renewed":  # the probe for the new certificate shows whether this one works
+            self.crl_test = replace(self.crl_test, outdated_port="")
         self._update_load_record(
-            trust=loaded,
+            trust=trust_changes.summarize(trust_files),
+            crl_test=self.crl_test,
             crl_digest=_digest_crl(trust_files),
             is_crl_unverified=self.is_crl_unverified,
         )
@@ -245,7 +247,7 @@ class ServiceHooks(HookSet):
         # A failed deployment is retried as a whole.
         if has_trust_files and (is_deployment or not any(run.failed for run in runs)):
             if reload:
-                self._record_reload(trust_files)
+                self._record_reload(trust_files, event)
             replace_file_without_fsync(self._record, " ".join(_digest(trust_files)).encode())
         if is_deployment and self._config.place:
             may_edit = root_may_edit or bool(self._config.command)

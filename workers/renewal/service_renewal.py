@@ -528,8 +528,8 @@ class ServiceRenewer:
             )
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
-        if port := self._hooks.outdated_port:
-            text = f"{port} admitted revoked clients at the last test; see its log, and reload it"
+        if port := self._hooks.crl_test.outdated_port:
+            text = f"{port} admits revoked clients; check its log and CRL setting, and reload it"
             yield _Fault("failed", "reload", text)
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)

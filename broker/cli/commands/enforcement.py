@@ -178,8 +178,8 @@ class Report:
         checking_nodes.print_reach(self._ctx, checks)
         if not self._ctx.json:
             self._ctx.screen.print_note(
-                "servers that read the CRL themselves are not verified here; in a minute, see: "
-                + self._ctx.format_command("status")
+                "other servers refuse it only if they check the CRL; a probed one that fails to "
+                "load it shows within a minute in: " + self._ctx.format_command("status")
             )
         if silent and not self._ctx.json:
             hosts = abbreviate_list(silent, limit=HOSTS_SHOWN)
