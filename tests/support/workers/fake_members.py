@@ -16,6 +16,7 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, Self
 
@@ -265,8 +266,11 @@ class FakeMembers:
         except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             pass  # the client disconnected, or the server is stopping
         finally:
-            self._writers.discard(writer)
             writer.close()
+            # A suspended client never answers the TLS shutdown, so the end must still abort it.
+            with suppress(OSError, asyncio.CancelledError):
+                await writer.wait_closed()
+            self._writers.discard(writer)
 
     async def _handle_request(
         self, member: FakeMemberState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
