@@ -147,7 +147,7 @@ def probe_service(
             for name in list_names(target, sans):
                 parsed, path = parse_tls_probe_target(target), f"{target} {name}"
                 connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
-                faults = {"old", "none"} if path in readers else {"old"}
+                faults = {"old", "none", "open"} if path in readers else {"old"}
                 deadline_ms = boottime_ms() + RELOAD_MS
                 while (state := logic.infer_crl_after_reload(connect)) in faults:
                     if boottime_ms() >= deadline_ms:

@@ -27,6 +27,13 @@ class CRLVerifier:
         self._thread: threading.Thread | None = None
         self._result: CRLTest | None = None
         self._versions = "", ""
+        self._started_after = self._finished_after = 0
+
+    @property
+    def is_testing_repair(self) -> bool:
+        """Whether a reload may have repaired a failed port, so that a command should wait."""
+        hooks = self._hooks
+        return bool(hooks.crl_test.outdated_port) and self._finished_after != hooks.reload_count
 
     @property
     def has_result(self) -> bool:
@@ -39,7 +46,8 @@ class CRLVerifier:
             return False
         result, self._result = self._result, None
         tested, self._versions = self._versions, hooks.read_crl_versions()
-        if result is not None and tested == self._versions:
+        self._finished_after, self._started_after = self._started_after, hooks.reload_count
+        if result and (tested, self._finished_after) == (self._versions, hooks.reload_count):
             loaded, current = tested
             # The test needs the very newest CRL, which is not loaded if it revokes nothing more.
             if result.outdated_port and loaded != current:

@@ -414,8 +414,8 @@ def infer_crl_after_reload(connect: Callable[[str], ServiceResponse]) -> CRLStat
     """
     connect = functools.cache(connect)
     state = infer_crl_loaded_by_service(connect)
-    if state == "none" and connect("own").startswith("HTTP/"):
-        return judge_refusal(connect("own"))
+    if state in {"none", "open"} and connect("own").startswith("HTTP/"):
+        return state if judge_refusal(connect("own")) == "none" else "shut"
     if state in {"newest", "old"} and connect("always").startswith((UNREACHABLE, "HTTP/1.1 403")):
         return "shut"
     return state

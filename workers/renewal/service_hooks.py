@@ -115,10 +115,11 @@ class ServiceHooks(HookSet):
         self._edits_copies = record.edits_copies
         self.is_crl_unverified, self.crl_test = record.is_crl_unverified, record.crl_test
         self._copied_ahead: list[str] = []
+        self.reload_count = 0
 
     def begin_cert_add(self) -> None:
         """Let the next deployment do what only `cert add` may, even after a long approval."""
-        self.crl_test = CRLTest()
+        self.crl_test = replace(self.crl_test, readers=())
         self._update_load_record(is_adding=True, crl_test=self.crl_test)
 
     def find_pending_ca_or_crl_change_event(self) -> str:
@@ -156,10 +157,11 @@ class ServiceHooks(HookSet):
         self._update_load_record(trust=replace(loaded, revocations=""))
         return True
 
-    def _record_reload(self, trust_files: Mapping[str, bytes], event: str) -> None:
+    def _record_reload(self, trust_files: Mapping[str, bytes]) -> None:
         self.is_crl_unverified = bool(self._config.probes and self._read_record())
-        if event == "renewed":  # the probe for the new certificate shows whether this one works
-            self.crl_test = replace(self.crl_test, outdated_port="")
+        self.reload_count += 1
+        if not self.is_crl_unverified:
+            self.crl_test = CRLTest()
         self._update_load_record(
             trust=trust_changes.summarize(trust_files),
             crl_test=self.crl_test,
@@ -247,7 +249,7 @@ class ServiceHooks(HookSet):
         # A failed deployment is retried as a whole.
         if has_trust_files and (is_deployment or not any(run.failed for run in runs)):
             if reload:
-                self._record_reload(trust_files, event)
+                self._record_reload(trust_files)
             replace_file_without_fsync(self._record, " ".join(_digest(trust_files)).encode())
         if is_deployment and self._config.place:
             may_edit = root_may_edit or bool(self._config.command)

@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import signal
 import socket
 import ssl
 import subprocess
@@ -183,6 +182,10 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
         node.pool.certmesh("guest", "revoke", "kept", "--yes")
         eventually(lambda: read_state() == "failed", 120)
         assert list_accepted() == {"kept"}
-        os.kill(pid, signal.SIGHUP)
-        eventually(lambda: read_state() == "served", 120)
+        with pytest.raises(subprocess.CalledProcessError):
+            add("--probe", f"tcp://127.0.0.1:{node.port}", "--run-as", "daemon", "--", *reload)
+        assert read_state() == "failed"
+        pid_file.write_text(str(pid))
+        node.pool.certmesh("cert", "renew", "mqtt")
+        assert read_state() == "served"
         assert not list_accepted()
