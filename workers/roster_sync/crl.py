@@ -99,6 +99,7 @@ class CRLSyncTask:
                 LOG_TOPIC,
                 peer_calls.PeerCallError("trust", f"cannot write the trust files: {error}"),
             )
+            self._failed, self._retry_in_ms = True, RETRY_DELAY_MS
         except (peer_calls.CallInterruptedError, MeshError):
             return  # shutting down, or the local broker is unavailable; retried next iteration
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from broker.errors import MeshError
+from broker.errors import MeshError, StorageError
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.wire.base import Event
@@ -28,6 +28,8 @@ from workers.roster_sync.revocation_report import send_revocation_proof
 from workers.roster_sync.standby import StandbySyncTasks
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
+
+STORAGE_RETRY_MS = 5_000
 
 
 class RosterSyncLoop:
@@ -81,6 +83,9 @@ class RosterSyncLoop:
             return self._make_failure_result(
                 str(error), self._count_failure_and_get_retry_delay(plan.errand)
             )
+        except StorageError as error:
+            # Do not back off, because servers lack the revocations until this succeeds.
+            return self._make_failure_result(error.detail, STORAGE_RETRY_MS)
         except CallInterruptedError:
             return IterationResult(
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
