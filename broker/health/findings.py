@@ -136,6 +136,8 @@ def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
 def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     node = health.node
     if reason := node.get_membership_rejection_reason():
+        if node.fenced_by:
+            reason += " (if no key holder is left, restore a backup on a new machine)"
         yield Problem(
             ProblemCode.NODE_REMOVED,
             f"this host was removed from the mesh and its certificate is rejected: {reason}; to "

@@ -167,7 +167,8 @@ def _require_primary_is_sole_key_holder(ledger: Ledger, membership: Membership) 
         raise errors.ConflictError(
             f"the CA key is also on {', '.join(others)}, which would take over; nothing was "
             "changed",
-            hint=f"first: certmesh standby remove {others[0]}",
+            hint=f"first: certmesh standby remove {others[0]}; or if the mesh has revoked this "
+            "host, run instead: certmesh leave",
         )
 
 
