@@ -25,9 +25,11 @@ def open_reviews(
     failover: FailoverState, batch: Batch, old_id: str, services: Sequence[ServiceSteps]
 ) -> None:
     """Call this after applying the members' revocations, and before revoking `old_id`."""
+    old = failover.ledger.member(old_id)
+    is_host_active = old is not None and old.state == "active"
     for steps in services:
-        if failover.ledger.find_service(old_id, steps.service) is None:
-            continue  # it was revoked after the backup, which another review reports
+        if is_host_active and failover.ledger.find_service(old_id, steps.service) is None:
+            continue  # it alone was revoked after the backup, which another review reports
         subject = f"{steps.service}@{failover.node.host}"
         review_id = hashlib.sha256(f"{subject} {failover.ledger.head.hash}".encode()).hexdigest()
         grant, deploy = _format_to_fit(steps.grant), _format_to_fit(steps.deploy)

@@ -11,6 +11,7 @@ from broker.node.state import Rejection
 from broker.wire.base import Ack
 from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
 from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan, HelloAnswer, KeyHolderProbe
+from broker.wire.guests import AuthorizeServiceCertificate, GuestView
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.roster import (
@@ -114,6 +115,8 @@ def test_returning_former_primary_learns_it_was_revoked(
 @pytest.mark.parametrize("mesh", [AddressedMesh], indirect=True)
 def test_revoked_key_holder_returns_only_by_a_restore(mesh: AddressedMesh, host: str) -> None:
     atlas = mesh["atlas"].broker
+    grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "atlas", "ann")
+    mesh["atlas"].ask(Service.CONSOLE, grant, GuestView)
     backup, kit = backup_helpers.take_backup(atlas), atlas.creation.recovery
     if host == "atlas":
         stop_primary_and_await_failover(mesh)
@@ -147,6 +150,7 @@ def test_revoked_key_holder_returns_only_by_a_restore(mesh: AddressedMesh, host:
     mesh.run(60_000)
     followed = mesh["cedar"].broker.subsystems.node.mesh_view.bundle.head
     assert (followed.primary, followed.term) == ("atlas", restored.broker.ledger.term)
+    assert "restore.services_revoked" in [one.code for one in get_node_status(restored).problems]
 
 
 @pytest.mark.long

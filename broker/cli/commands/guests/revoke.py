@@ -80,7 +80,7 @@ def _revoke_lost(ctx: CLIContext, request: RevokeGuest) -> bool:
     ctx.screen.warn(
         ProblemCode.ACCESS_REMAINS,
         "the CA has no record of that device, so check the spelling. Only the revocation "
-        "check refuses it by name; for the CRL and OCSP, or to block its key, also run: "
+        "check refuses it by name; for the CRL and OCSP, also revoke its file or its serial: "
         + ctx.format_command("cert revoke FILE" + " --compromised" * request.compromised),
         request.label,
     )
