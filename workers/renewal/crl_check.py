@@ -137,8 +137,13 @@ def probe_service(
     targets: Sequence[str],
     sans: Sequence[str],
     known_readers: Sequence[str],
+    *,
+    is_routine: bool,
 ) -> logic.CRLTest | None:
-    """Test each port under each name. Return None if this node lacks the newest CRL itself."""
+    """Test each port under each name. Return None if this node lacks the newest CRL itself.
+
+    A routine test only asks whether the known readers still check any CRL.
+    """
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
@@ -147,7 +152,10 @@ def probe_service(
             for name in list_names(target, sans):
                 parsed, path = parse_tls_probe_target(target), f"{target} {name}"
                 connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
-                faults = {"old", "none", "open"} if path in readers else {"old"}
+                faults = {"none", "open"} if path in readers else set()
+                faults |= set() if is_routine else {"old"}
+                if not faults:
+                    continue
                 deadline_ms = boottime_ms() + RELOAD_MS
                 while (state := logic.infer_crl_after_reload(connect)) in faults:
                     if boottime_ms() >= deadline_ms:

@@ -2,13 +2,14 @@
 
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
 test runs in a daemon thread, and is repeated until the service passes it. A service that has
-checked no CRL since `cert add` passes at once.
+checked no CRL since `cert add` passes at once. One that has is also tested routinely.
 """
 
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from broker.clock import boottime_ms
 from broker.errors import MeshError
 from broker.runtime.paths import Paths
 from broker.wire.node import NodeEndpoint
@@ -17,6 +18,7 @@ from workers.renewal.service_hooks import ServiceHooks
 from workers.shared.certificates.store import CertificateStore
 
 FindPrimary = Callable[[], NodeEndpoint | None]
+ROUTINE_MS = 100_000
 
 
 class CRLVerifier:
@@ -27,7 +29,7 @@ class CRLVerifier:
         self._thread: threading.Thread | None = None
         self._result: CRLTest | None = None
         self._versions = "", ""
-        self._started_after = self._finished_after = 0
+        self._started_after = self._finished_after = self._routine_due_ms = 0
 
     @property
     def is_testing_repair(self) -> bool:
@@ -42,7 +44,10 @@ class CRLVerifier:
     def advance(self, find_primary: FindPrimary, store: CertificateStore) -> bool:
         """Record a finished test or start one. Return whether the service needs a reload."""
         hooks = self._hooks
-        if not hooks.is_crl_unverified or (self._thread and self._thread.is_alive()):
+        is_due = hooks.is_crl_unverified or (
+            hooks.crl_test.readers and boottime_ms() >= self._routine_due_ms
+        )
+        if not (is_due or self.has_result) or (self._thread and self._thread.is_alive()):
             return False
         result, self._result = self._result, None
         tested, self._versions = self._versions, hooks.read_crl_versions()
@@ -50,8 +55,9 @@ class CRLVerifier:
         if result and (tested, self._finished_after) == (self._versions, hooks.reload_count):
             loaded, current = tested
             # The test needs the very newest CRL, which is not loaded if it revokes nothing more.
-            if result.outdated_port and loaded != current:
+            if result.outdated_port and hooks.is_crl_unverified and loaded != current:
                 return hooks.request_crl_reload()
+            self._routine_due_ms = boottime_ms() + ROUTINE_MS
             hooks.record_crl_test(result)
         elif (primary := find_primary()) and (live := store.load_live_certificate()):
             arguments = (primary, live.sans)
@@ -62,8 +68,8 @@ class CRLVerifier:
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
         from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)
 
-        readers = self._hooks.crl_test.readers
+        readers, is_routine = self._hooks.crl_test.readers, not self._hooks.is_crl_unverified
         with suppress(MeshError, OSError):
             self._result = crl_check.probe_service(
-                self._paths, primary, self._targets, sans, readers
+                self._paths, primary, self._targets, sans, readers, is_routine=is_routine
             )
