@@ -10,6 +10,7 @@ from broker.core.batch import Batch
 from broker.failover.restored_identity import ACTOR
 from broker.failover.state import FailoverState
 from broker.ledger.rows import ConflictReviewRow
+from broker.node.logic.revocations import MEMBER_KIND, make_key
 from broker.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.units import Millis
 from broker.wire.facts import MergeConflict, MergeConflictReviewed
@@ -25,8 +26,10 @@ def open_reviews(
     failover: FailoverState, batch: Batch, old_id: str, services: Sequence[ServiceSteps]
 ) -> None:
     """Call this after applying the members' revocations, and before revoking `old_id`."""
-    old = failover.ledger.member(old_id)
-    is_host_active = old is not None and old.state == "active"
+    assert failover.restored is not None
+    is_host_active = (
+        make_key(MEMBER_KIND, old_id) not in failover.restored.poll.evidence.revocations
+    )
     for steps in services:
         if is_host_active and failover.ledger.find_service(old_id, steps.service) is None:
             continue  # it alone was revoked after the backup, which another review reports

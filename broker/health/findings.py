@@ -137,7 +137,10 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     node = health.node
     if reason := node.get_membership_rejection_reason():
         if node.fenced_by:
-            reason += " (if no key holder is left, restore a backup on a new machine)"
+            reason += (
+                ". Its servers may admit clients that were revoked since. If no key holder is "
+                "left, restore a backup on a new machine"
+            )
         yield Problem(
             ProblemCode.NODE_REMOVED,
             f"this host was removed from the mesh and its certificate is rejected: {reason}; to "

@@ -142,14 +142,14 @@ def list_watched_members(node: NodeState, now: UnixSeconds) -> list[str]:
 
 def find_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections:
     """Compare the reports with the revocations and grants, unless none of them has changed."""
-    bundle = node.mesh_view.bundle
+    bundle = node.mesh_view.newest_bundle
     position = (bundle.head.term, bundle.bundle_sequence) if bundle else None
     key = (node.role, node.ledger.mesh_state_cache_key, position, node.deployments.version)
     return node.objections.get(key, lambda: _read_objections(node, now))
 
 
 def _read_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections:
-    ledger, bundle = node.ledger, node.mesh_view.bundle
+    ledger, bundle = node.ledger, node.mesh_view.newest_bundle
     deployed = node.deployments.list_deployed_serials()
     revoked = set(bundle.revoked_serials if bundle else ())
     is_key_holder = node.role in {"primary", "standby"}

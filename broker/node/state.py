@@ -105,6 +105,12 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
     unanswered: dict[str, int] = msgspec.field(default_factory=dict)
 
+    @property
+    def newest_bundle(self) -> TrustBundleContents | None:
+        """The bundle whose revocations apply, even if this node could not store it."""
+        bundles = filter(None, (self.bundle, self.unstored_bundle))
+        return max(bundles, key=get_bundle_version, default=None)
+
     def keep_unstored_bundle(self, body: TrustBundleContents) -> None:
         self.unstored_bundle = max(body, self.unstored_bundle or body, key=get_bundle_version)
 

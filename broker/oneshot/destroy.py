@@ -168,7 +168,7 @@ def _require_primary_is_sole_key_holder(ledger: Ledger, membership: Membership) 
             f"the CA key is also on {', '.join(others)}, which would take over; nothing was "
             "changed",
             hint=f"first: certmesh standby remove {others[0]}; or if the mesh has revoked this "
-            "host, run instead: certmesh leave",
+            "host, run: certmesh leave",
         )
 
 

@@ -11,7 +11,6 @@ from broker.failover import member_queries
 from broker.failover.logic import POLL_RETRY_MS
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_member, get_primary_endpoint, reject_revoked_peer
-from broker.node.state import NodeState
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
@@ -119,20 +118,12 @@ def _reject_bundle_from_retired_ca(body: wire.TrustBundleContents, anchors: Trus
         )
 
 
-def get_newest_verified(node: NodeState) -> wire.TrustBundleContents | None:
-    """Return the bundle whose revocations apply, even if this node could not store it."""
-    view = node.mesh_view
-    return max(
-        filter(None, (view.bundle, view.unstored_bundle)), key=wire.get_bundle_version, default=None
-    )
-
-
 def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundleContents) -> None:
     """Make a verified trust bundle the active one, and take the term and primary from it."""
     node = roster.node
     newer_term = body.head.term >= node.term
     node.mesh_view.bundle, node.mesh_view.bundle_bytes = body, raw
-    if get_newest_verified(node) is body:
+    if node.mesh_view.newest_bundle is body:
         node.mesh_view.unstored_bundle = None
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
     if newer_term:

@@ -13,7 +13,6 @@ from broker.node.logic import revocations
 from broker.node.presence import compute_heartbeat_timeout_s, has_reported_since
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
-from broker.roster.bundle import get_newest_verified
 from broker.roster.state import RosterState
 from broker.units import Millis
 from broker.wire import revocation_checks as wire
@@ -44,7 +43,7 @@ def get_check_state(
         batch.publish(DeploymentsChanged())  # sends a heartbeat now
     crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
     issuers = trust.list_trusted_issuing_certs(roster.authority)
-    bundle = get_newest_verified(roster.node)
+    bundle = roster.node.mesh_view.newest_bundle
     position = (bundle.head.term, bundle.bundle_sequence) if bundle else ()
     version = f"{crls.number if crls else 0} {position} {zlib.crc32(b''.join(issuers))}"
     if version == request.version:

@@ -13,7 +13,7 @@ from functools import partial
 import msgspec
 
 from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError, NotAMemberError, RevokedError, UnknownKindError
+from broker.errors import MeshError, NotAMemberError, RevokedError, StorageError, UnknownKindError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -218,6 +218,6 @@ def _report_response_to_broker(
         return f"{type(answer).__name__}: {answer}"
     try:
         ctx.ask(roster.ReportHeartbeatReply(host, answer, elsewhere), Ack)
-    except NotAMemberError as error:
+    except (NotAMemberError, StorageError) as error:  # the other replies still count
         return error.detail
     return ""

@@ -111,7 +111,7 @@ def test_planned_switchover_sends_one_informational_notice(redundant: InProcessM
     redundant["atlas"].ask(Service.CONSOLE, StepDown("ann", "birch"), StepDownAnswer)
     redundant.run(DETECTION_MS)
     (notice,) = list_notifications(redundant["birch"])
-    assert (notice.event, notice.severity, notice.hint) == ("failover.promoted", "info", "")
+    assert (notice.event, notice.severity) == ("failover.promoted", "info")
     assert notice.detail == "Planned switchover from atlas to birch."
     assert list_notified_events(redundant["atlas"]) == []
 

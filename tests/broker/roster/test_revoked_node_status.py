@@ -117,6 +117,7 @@ def test_revoked_key_holder_returns_only_by_a_restore(mesh: AddressedMesh, host:
     atlas = mesh["atlas"].broker
     grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "atlas", "ann")
     mesh["atlas"].ask(Service.CONSOLE, grant, GuestView)
+    mesh.run(2_000)
     backup, kit = backup_helpers.take_backup(atlas), atlas.creation.recovery
     if host == "atlas":
         stop_primary_and_await_failover(mesh)
