@@ -21,6 +21,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -140,7 +141,7 @@ def probe_service(
     *,
     is_routine: bool,
 ) -> logic.CRLTest | None:
-    """Test each port under each name. Return None if this node lacks the newest CRL itself.
+    """Test each port by every client path. Return None if this node lacks the newest CRL.
 
     A routine test only asks whether the known readers still check any CRL.
     """
@@ -149,8 +150,11 @@ def probe_service(
             return None
         readers = set(known_readers)
         for target in targets:
-            for name in list_names(target, sans):
-                parsed, path = parse_tls_probe_target(target), f"{target} {name}"
+            main = parse_tls_probe_target(target)
+            is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
+            addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
+            for name, address in product(list_names(target, sans), addresses):
+                parsed, path = parse_tls_probe_target(address), f"{target} {name}"
                 connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
                 faults = {"none", "open"} if path in readers else set()
                 faults |= set() if is_routine else {"old"}
@@ -159,9 +163,10 @@ def probe_service(
                 deadline_ms = boottime_ms() + RELOAD_MS
                 while (state := logic.infer_crl_after_reload(connect)) in faults:
                     if boottime_ms() >= deadline_ms:
-                        return logic.CRLTest(target, tuple(sorted({*readers, path})))
+                        readers |= {path} if address == target else set()
+                        return logic.CRLTest(address, tuple(sorted(readers)))
                     select.poll().poll(RETRY_MS)
-                if state == "newest":
+                if state == "newest" and address == target:
                     readers.add(path)
     return logic.CRLTest("", tuple(sorted(readers)))
 

@@ -49,7 +49,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="{host} rolled back its renewal because a hook or probe failed",
             many="{count} hosts rolled back a renewal because a hook or probe failed",
-            impact="Services keep the previous certificate, and fail when it expires.",
+            impact="Services keep the previous certificate until it expires, and may admit revoked "
+            "clients.",
             hint="on {host}: certmesh hook log",
         ),
         "served.mismatch": AlertText(
