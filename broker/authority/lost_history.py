@@ -94,9 +94,11 @@ def revoke_name(node: NodeState, batch: Batch, name: str, reason: str, actor: st
 
 def extend_hint(node: NodeState, hint: str, name: str, now: int) -> str:
     """Add to the hint for an unknown name how to revoke it, if a restore may have lost it."""
-    if find_recent_restore(node, now) is None or not is_possible_name(name):
+    if find_recent_restore(node, now) is None:
         return hint
-    return f"{hint}; to revoke one that the restore has lost: certmesh guest revoke {name} --force"
+    hint += "; to revoke a certificate that a restore has lost: certmesh cert revoke FILE"
+    by_name = f"; without the file: certmesh guest revoke {name} --force"
+    return hint + by_name if is_possible_name(name) else hint
 
 
 def is_possible_name(name: str) -> bool:
