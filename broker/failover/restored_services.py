@@ -70,8 +70,8 @@ def describe(row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
 def build_warning(subjects: Sequence[str]) -> Problem:
     return Problem(
         ProblemCode.RESTORE_SERVICES_REVOKED,
-        f"a restore revoked the certificates of {abbreviate_list(subjects, SERVICES_LISTED_MAX)}; "
-        "add these services again: certmesh review list",
+        f"a restore revoked the certificates of {abbreviate_list(subjects, SERVICES_LISTED_MAX)}, "
+        "which get no more CRLs either; add these services again: certmesh review list",
     )
 
 

@@ -154,7 +154,7 @@ def probe_service(
             is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
             addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
             for name, address in product(list_names(target, sans), addresses):
-                parsed, path = parse_tls_probe_target(address), f"{target} {name}"
+                parsed, path = parse_tls_probe_target(address), f"{name}:{main.port}"
                 connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
                 faults = {"none", "open"} if path in readers else set()
                 faults |= set() if is_routine else {"old"}

@@ -2,7 +2,7 @@
 
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
 test runs in a daemon thread, and is repeated until the service passes it. A service that has
-checked no CRL since `cert add` passes at once. One that has is also tested routinely.
+never checked a CRL passes at once. One that has is also tested routinely.
 """
 
 import threading

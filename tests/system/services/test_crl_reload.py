@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -189,3 +190,14 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
         node.pool.certmesh("cert", "renew", "mqtt")
         assert read_state() == "served"
         assert not list_accepted()
+
+    config.write_text(config.read_text().replace("crlfile", "# crlfile"))
+    with run_server_process([program, "-c", str(config)], log, user="daemon") as pid:
+        wait_for_port(node.port, log)
+        pid_file.write_text(str(pid))
+        options = ["--probe", f"tcp://127.0.0.1:{node.port}", "--run-as", "daemon", "--", *reload]
+        with suppress(subprocess.CalledProcessError):  # a routine test may have come first
+            add(*options)
+        eventually(lambda: read_state() == "failed", 120)
+        add("--no-crl-reload", *options)
+        assert read_state() == "served"
