@@ -151,12 +151,14 @@ def probe_service(
         readers = set(known_readers)
         for target in targets:
             main = parse_tls_probe_target(target)
+            is_known_port = any(one.endswith(f":{main.port}") for one in known_readers)
             is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
             addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
             for name, address in product(list_names(target, sans), addresses):
                 parsed, path = parse_tls_probe_target(address), f"{name}:{main.port}"
                 connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
-                faults = {"none", "open"} if path in readers else set()
+                faults = {"open"} if path in readers else set()  # another name may be public
+                faults |= {"none"} if is_known_port or path in readers else set()
                 faults |= set() if is_routine else {"old"}
                 if not faults:
                     continue
