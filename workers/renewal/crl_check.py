@@ -137,7 +137,7 @@ def probe_service(
     primary: NodeEndpoint,
     targets: Sequence[str],
     sans: Sequence[str],
-    known_readers: Sequence[str],
+    last: logic.CRLTest,
     *,
     is_routine: bool,
 ) -> logic.CRLTest | None:
@@ -148,10 +148,13 @@ def probe_service(
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
-        readers = set(known_readers)
+        readers = set(last.readers)
         for target in targets:
             main = parse_tls_probe_target(target)
-            is_known_port = any(one.endswith(f":{main.port}") for one in known_readers)
+            is_known_port = any(one.endswith(f":{main.port}") for one in last.readers)
+            current = {f"{name}:{main.port}" for name in list_names(target, sans)}
+            if last.outdated_port and is_known_port and readers.isdisjoint(current):
+                readers |= current  # a new name is no repair
             is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
             addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
             for name, address in product(list_names(target, sans), addresses):

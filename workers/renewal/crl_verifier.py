@@ -68,8 +68,8 @@ class CRLVerifier:
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
         from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)
 
-        readers, is_routine = self._hooks.crl_test.readers, not self._hooks.is_crl_unverified
+        last, is_routine = self._hooks.crl_test, not self._hooks.is_crl_unverified
         with suppress(MeshError, OSError):
             self._result = crl_check.probe_service(
-                self._paths, primary, self._targets, sans, readers, is_routine=is_routine
+                self._paths, primary, self._targets, sans, last, is_routine=is_routine
             )

@@ -25,20 +25,21 @@ def test_only_an_admitted_certificate_counts_against_a_port(own, newest, always,
 
 
 @pytest.mark.parametrize(
-    ("reader", "state", "fails"),
+    ("last", "state", "fails"),
     [
-        ("new.lan:8443", "open", True),
-        ("old.lan:8443", "none", True),
-        ("old.lan:8443", "open", False),
-        ("new.lan:443", "none", False),
+        (logic.CRLTest("", ("new.lan:8443",)), "open", True),
+        (logic.CRLTest("", ("old.lan:8443",)), "none", True),
+        (logic.CRLTest("tcp://127.0.0.2:8443", ("old.lan:8443",)), "open", True),
+        (logic.CRLTest("", ("old.lan:8443",)), "open", False),
+        (logic.CRLTest("", ("new.lan:443",)), "none", False),
     ],
 )
-def test_port_must_go_on_checking_the_crl_under_a_new_name(monkeypatch, reader, state, fails):
+def test_port_must_go_on_checking_the_crl_under_a_new_name(monkeypatch, last, state, fails):
     fetched = nullcontext((1, "", {"newest": None}))
     monkeypatch.setattr(crl_check, "_fetch_test_certificates", lambda *_: fetched)
     monkeypatch.setattr(crl_check, "_is_on_own_crl", lambda *_: True)
     monkeypatch.setattr(crl_check, "RELOAD_MS", 0)
     monkeypatch.setattr(logic, "infer_crl_after_reload", lambda _: state)
     targets = ["tcp://127.0.0.2:8443"]
-    result = crl_check.probe_service(None, None, targets, ["new.lan"], [reader], is_routine=True)
+    result = crl_check.probe_service(None, None, targets, ["new.lan"], last, is_routine=True)
     assert bool(result.outdated_port) == fails
