@@ -7,6 +7,7 @@ import pytest
 
 # This runs in a child process, because a failed assertion in libzmq would end pytest.
 RESET_WITH_FULL_QUEUE = """
+import errno
 import time
 import zmq
 from broker.processes.logic import remote
@@ -33,10 +34,14 @@ for _ in range(3 * sockets.REMOTE_QUEUED_MAX):
 for _ in range(sockets.REMOTE_QUEUED_MAX // 2):
     broker.recv_multipart()
 time.sleep(0.1)
-worker.close(linger=1000)
-broker.send_multipart([b"w", b"writing to a closed connection resets it"])
-# Leave the queue full for as long as any of the connection's timers can run.
 closed = sockets.open_socket_event_monitor(context, broker, zmq.Event.DISCONNECTED)
+worker.close(linger=1000)
+time.sleep(0.2)  # the close happens in the I/O thread
+try:
+    broker.send_multipart([b"w", b"writing to a closed connection resets it"])
+except zmq.ZMQError as error:  # a socket that keeps reading may already have seen the close
+    assert error.errno == errno.EHOSTUNREACH
+# Leave the queue full for as long as any of the connection's timers can run.
 closed.poll(sockets.REMOTE_TTL_MS)
 assert broker.recv_multipart()[-1] == b"unread"
 while broker.poll(200):
