@@ -119,7 +119,7 @@ def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> s
     if powers in UNRESTRICTED_POWERS:
         return ""
     if get_state_code(powers) == "pending":
-        return f"{powers}; it serves no requests until then"
+        return f"{powers}; it serves no requests for now"
     message = f"{powers}; enrollment, policy changes and role changes are refused"
     return (
         (f"{message}; to confirm it as primary, run {confirm_command}")

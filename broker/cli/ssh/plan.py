@@ -16,7 +16,7 @@ from broker.wire.problems import Problem, ProblemCode
 from broker.wire.ssh import SSHTrustView
 from broker.wire.ssh_trust import SSHAuthority
 
-NEW_KEYS_HINT = "create new host keys: rm /etc/ssh/ssh_host_*_key*; ssh-keygen -A"
+NEW_KEYS_HINT = "create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A"
 
 
 class Request(msgspec.Struct, frozen=True):

@@ -191,7 +191,7 @@ def test_status_says_primary_serves_no_requests_while_checking_for_a_takeover(
     console.answer(*STATUS, status(node=node(phase="pending", powers=powers)))
     result = certmesh("status", "-v")
     assert "atlas  primary (pending)" in result.out
-    assert "it serves no requests until then" in result.out
+    assert "it serves no requests for now" in result.out
     assert "standby promote" not in result.out
 
 
