@@ -141,39 +141,57 @@ def probe_service(
     *,
     is_routine: bool,
 ) -> logic.CRLTest | None:
-    """Test each port by every client path. Return None if this node lacks the newest CRL.
+    """Test each port by every client path. Return None if a test would prove nothing now.
 
-    A routine test only asks whether the known readers still check any CRL.
+    A routine test only asks whether a service that has checked a CRL still checks any. Neither
+    stopping a failed service nor giving it another name or port counts as a repair.
     """
+    if last.outdated_port and not all(map(_is_listening, targets)):
+        return None
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
-        readers = set(last.readers)
-        for target in targets:
-            main = parse_tls_probe_target(target)
-            is_known_port = any(one.endswith(f":{main.port}") for one in last.readers)
-            current = {f"{name}:{main.port}" for name in list_names(target, sans)}
-            if last.outdated_port and is_known_port and readers.isdisjoint(current):
-                readers |= current  # a new name is no repair
-            is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
-            addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
-            for name, address in product(list_names(target, sans), addresses):
-                parsed, path = parse_tls_probe_target(address), f"{name}:{main.port}"
-                connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
-                faults = {"open"} if path in readers else set()  # another name may be public
-                faults |= {"none"} if is_known_port or path in readers else set()
-                faults |= set() if is_routine else {"old"}
-                if not faults:
-                    continue
-                deadline_ms = boottime_ms() + RELOAD_MS
-                while (state := logic.infer_crl_after_reload(connect)) in faults:
-                    if boottime_ms() >= deadline_ms:
-                        readers |= {path} if address == target else set()
-                        return logic.CRLTest(address, tuple(sorted(readers)))
-                    select.poll().poll(RETRY_MS)
-                if state == "newest" and address == target:
-                    readers.add(path)
-    return logic.CRLTest("", tuple(sorted(readers)))
+        readers, tested, open_port = set(last.readers), set(), ""
+        for name, address, is_main in _iter_client_paths(targets, sans):
+            parsed = parse_tls_probe_target(address)
+            path = f"{name}:{parsed.port}"
+            connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
+            faults = {"open"} if path in readers else set()  # another name may be public
+            faults |= {"none"} if readers else set()
+            faults |= set() if is_routine else {"old"}
+            deadline_ms = boottime_ms() + RELOAD_MS
+            while (state := logic.infer_crl_after_reload(connect)) in faults:
+                if boottime_ms() >= deadline_ms:
+                    readers |= {path} if is_main else set()
+                    return logic.CRLTest(address, tuple(sorted(readers)))
+                select.poll().poll(RETRY_MS)
+            tested.add(path)
+            if state == "newest" and is_main:
+                readers.add(path)
+            elif state == "open":
+                open_port = open_port or address
+    has_moved = last.outdated_port and readers and readers.isdisjoint(tested)
+    return logic.CRLTest(open_port if has_moved else "", tuple(sorted(readers)))
+
+
+def _iter_client_paths(
+    targets: Sequence[str], sans: Sequence[str]
+) -> Iterator[tuple[str, str, bool]]:
+    """Yield each server name with each address, and whether that is the configured address."""
+    for target in targets:
+        main = parse_tls_probe_target(target)
+        is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
+        addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
+        for name, address in product(list_names(target, sans), addresses):
+            yield name, address, address == target
+
+
+def _is_listening(target: str) -> bool:
+    try:
+        with connect_and_prepare_for_tls_handshake(parse_tls_probe_target(target), DIAL_TIMEOUT_S):
+            return True
+    except OSError:
+        return False
 
 
 def _probe_crls_loaded_by_services(

@@ -105,6 +105,7 @@ class _Fault(msgspec.Struct, frozen=True):
     step: DeploymentStep
     text: str
     is_down: bool = False
+    admits_revoked: bool = False
 
 
 class _Task(msgspec.Struct):
@@ -508,7 +509,12 @@ class ServiceRenewer:
             return replace(report, verdict=report.state)
         first, detail = faults[0], "; ".join(f.text for f in faults)[: logic.DETAIL_LENGTH_MAX]
         return replace(
-            report, verdict=first.state, step=first.step, detail=detail, is_down=first.is_down
+            report,
+            verdict=first.state,
+            step=first.step,
+            detail=detail,
+            is_down=first.is_down,
+            admits_revoked=first.admits_revoked,
         )
 
     def _iter_faults(self, record: logic.DeploymentRecord | None) -> Iterator[_Fault]:
@@ -530,8 +536,8 @@ class ServiceRenewer:
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
         if port := self._hooks.crl_test.outdated_port:
-            text = f"{port} admits revoked clients; check its log and CRL setting, and reload it"
-            yield _Fault("failed", "reload", text)
+            text = f"{port} admits revoked clients; check its log and CRL setting"
+            yield _Fault("failed", "reload", text, admits_revoked=True)
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)
 

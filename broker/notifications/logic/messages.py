@@ -236,8 +236,8 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
             "certificate renewal is failing for services on {host}: {service}",
         ),
         "hook.failed": (
-            "{host} failed to deploy the certificate of service {service}",
-            "{host} failed to deploy the certificates of services: {service}",
+            "service {service} on {host} has not loaded its certificate or CRL",
+            "services on {host} have not loaded their certificate or CRL: {service}",
         ),
         "served.mismatch": (
             "service {service} on {host} is not serving a current certificate",

@@ -630,3 +630,12 @@ def test_open_alert_is_sent_once_the_rate_limit_allows(mesh: InProcessMesh) -> N
     let_time_pass(mesh, WINDOW_MS // 1000)
     sent = [n.key for n in list_notifications(mesh["atlas"]) if n.event == "served.mismatch"]
     assert [key.rpartition(":")[2] for key in sent] == [site.label for site in sites]
+
+
+def test_remedy_for_admitting_revoked_clients_names_the_crl(mesh: InProcessMesh) -> None:
+    detail = "tcp://localhost:443 admits revoked clients"
+    failed = replace(issue(mesh), verdict="failed", step="reload", detail=detail, place="/srv/tls")
+    report(mesh, replace(failed, admits_revoked=True))
+    [problem] = (p for p in get_status(mesh.primary()).problems if p.code == "service.failed")
+    assert "/srv/tls/crl.pem" in problem.remedy
+    assert "--no-crl-reload" in problem.remedy

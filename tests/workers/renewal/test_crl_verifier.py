@@ -24,22 +24,43 @@ def test_only_an_admitted_certificate_counts_against_a_port(own, newest, always,
     assert logic.infer_crl_after_reload(lambda which: f"HTTP/1.1 {statuses[which]}") == state
 
 
-@pytest.mark.parametrize(
-    ("last", "state", "fails"),
-    [
-        (logic.CRLTest("", ("new.lan:8443",)), "open", True),
-        (logic.CRLTest("", ("old.lan:8443",)), "none", True),
-        (logic.CRLTest("tcp://127.0.0.2:8443", ("old.lan:8443",)), "open", True),
-        (logic.CRLTest("", ("old.lan:8443",)), "open", False),
-        (logic.CRLTest("", ("new.lan:443",)), "none", False),
-    ],
-)
-def test_port_must_go_on_checking_the_crl_under_a_new_name(monkeypatch, last, state, fails):
+PORT = "tcp://127.0.0.2:8443"
+
+
+def probe(monkeypatch, last, states, *, is_listening=True):
+    """Test a port that answers for each name in `states` as given there."""
     fetched = nullcontext((1, "", {"newest": None}))
     monkeypatch.setattr(crl_check, "_fetch_test_certificates", lambda *_: fetched)
     monkeypatch.setattr(crl_check, "_is_on_own_crl", lambda *_: True)
+    monkeypatch.setattr(crl_check, "_is_listening", lambda _: is_listening)
     monkeypatch.setattr(crl_check, "RELOAD_MS", 0)
-    monkeypatch.setattr(logic, "infer_crl_after_reload", lambda _: state)
-    targets = ["tcp://127.0.0.2:8443"]
-    result = crl_check.probe_service(None, None, targets, ["new.lan"], last, is_routine=True)
+    monkeypatch.setattr(crl_check, "_make_client_certificate_probe", lambda _, name, __: name)
+    monkeypatch.setattr(logic, "infer_crl_after_reload", states.get)
+    return crl_check.probe_service(None, None, [PORT], list(states), last, is_routine=False)
+
+
+@pytest.mark.parametrize(
+    ("had_failed", "readers", "states", "fails"),
+    [
+        (False, ("new.lan:8443",), {"new.lan": "open"}, True),
+        (False, ("old.lan:8443",), {"new.lan": "none"}, True),
+        (False, ("new.lan:443",), {"new.lan": "none"}, True),
+        (False, ("old.lan:8443",), {"new.lan": "open"}, False),
+        (False, (), {"new.lan": "none"}, False),
+        (True, ("old.lan:8443",), {"new.lan": "open"}, True),
+        (True, ("new.lan:443",), {"new.lan": "open"}, True),
+        (True, ("old.lan:8443",), {"blog.lan": "open", "new.lan": "newest"}, False),
+        (True, (), {"new.lan": "open"}, False),
+    ],
+)
+def test_service_must_go_on_checking_the_crl_under_a_new_name_or_port(
+    monkeypatch, had_failed, readers, states, fails
+):
+    result = probe(monkeypatch, logic.CRLTest(PORT if had_failed else "", readers), states)
     assert bool(result.outdated_port) == fails
+    assert probe(monkeypatch, result, states) == result
+
+
+def test_stopping_a_failed_service_is_no_repair(monkeypatch):
+    last = logic.CRLTest(PORT, ("new.lan:8443",))
+    assert probe(monkeypatch, last, {"new.lan": "silent"}, is_listening=False) is None
