@@ -56,8 +56,6 @@ CALL_TIMEOUT_S: Final = 10.0
 DIAL_TIMEOUT_S: Final = 3.0
 REJECTION_TIMEOUT_S: Final = 2.0
 """How long to wait for a rejection. A service that is still silent is waiting for a request."""
-STATUS_LENGTH: Final = 12
-"""Length of `HTTP/1.1 200`."""
 HEAD_LENGTH: Final = 4096
 RETRY_MS: Final = 1_000
 CRL_ARRIVAL_MS: Final = 15_000
@@ -143,35 +141,38 @@ def probe_service(
 ) -> logic.CRLTest | None:
     """Test each port by every client path. Return None if a test would prove nothing now.
 
-    A routine test only asks whether a service that has checked a CRL still checks any. Neither
-    stopping a failed service nor giving it another name or port counts as a repair.
+    A routine test only asks whether a service that has checked a CRL still checks any. A failed
+    service must pass to recover, so stopping it or giving it another name or port is no repair.
     """
     if last.outdated_port and not all(map(_is_listening, targets)):
         return None
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
-        readers, tested, open_port = set(last.readers), set(), ""
+        readers, passed, unproven = set(last.readers), set(), {}
         for name, address, is_main in _iter_client_paths(targets, sans):
             parsed = parse_tls_probe_target(address)
-            path = f"{name}:{parsed.port}"
-            connect = _make_client_certificate_probe(parsed, name or parsed.host, pairs)
-            faults = {"open"} if path in readers else set()  # another name may be public
+            path, place = f"{name}:{parsed.port}", f"{name} at {address}" if name else address
+            connect = _make_client_certificate_probe(
+                parsed, name or parsed.host, pairs, HEAD_LENGTH
+            )
+            faults = {"open", "error"} if path in readers else set()  # another name may be public
             faults |= {"none"} if readers else set()
             faults |= set() if is_routine else {"old"}
             deadline_ms = boottime_ms() + RELOAD_MS
             while (state := logic.infer_crl_after_reload(connect)) in faults:
                 if boottime_ms() >= deadline_ms:
                     readers |= {path} if is_main else set()
-                    return logic.CRLTest(address, tuple(sorted(readers)))
+                    return logic.CRLTest(place, tuple(sorted(readers)))
                 select.poll().poll(RETRY_MS)
-            tested.add(path)
-            if state == "newest" and is_main:
-                readers.add(path)
-            elif state == "open":
-                open_port = open_port or address
-    has_moved = last.outdated_port and readers and readers.isdisjoint(tested)
-    return logic.CRLTest(open_port if has_moved else "", tuple(sorted(readers)))
+            if is_main and state in {"newest", "checked"}:
+                passed.add(path)
+                readers = readers | {path} if state == "newest" else readers - {path}
+            elif is_main:
+                unproven[path] = place
+    failing = [place for path, place in unproven.items() if path in readers or not passed]
+    is_open = last.outdated_port and readers and failing
+    return logic.CRLTest(failing[0] if is_open else "", tuple(sorted(readers)))
 
 
 def _iter_client_paths(
@@ -253,14 +254,17 @@ def _probe_site(
 
 
 def _make_client_certificate_probe(
-    target: TLSProbeTarget, name: str, pairs: Pairs
+    target: TLSProbeTarget, name: str, pairs: Pairs, length: int = logic.STATUS_LENGTH
 ) -> Callable[[str], logic.ServiceResponse]:
     """Return a function that connects to `target` with a named certificate from `pairs`."""
-    return lambda which: probe_service_with_client_cert(target, name, pairs[which])
+    return lambda which: probe_service_with_client_cert(target, name, pairs[which], length)
 
 
 def probe_service_with_client_cert(
-    target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None, length: int = STATUS_LENGTH
+    target: TLSProbeTarget,
+    name: str,
+    pair: tuple[Path, Path] | None,
+    length: int = logic.STATUS_LENGTH,
 ) -> logic.ServiceResponse:
     """Connect with the given client certificate and key, and return how the service responds.
 

@@ -377,6 +377,8 @@ def append_and_trim_hook_log_lines(lines: Sequence[bytes], added: bytes) -> list
 ServiceResponse = str
 """How a service responds to a client certificate: its first bytes, or a constant below."""
 REFUSED, SILENT, UNREACHABLE = "refused", "silent", "unreached"
+STATUS_LENGTH = 12
+"""Length of `HTTP/1.1 200`."""
 
 
 def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CRLState:
@@ -407,15 +409,22 @@ class CRLTest(msgspec.Struct, frozen=True):
     readers: tuple[str, ...] = ()
 
 
-def infer_crl_after_reload(connect: Callable[[str], ServiceResponse]) -> CRLState:
-    """Like the function above, but `shut` wherever the responses prove nothing about a CRL file.
+def infer_crl_after_reload(
+    connect: Callable[[str], ServiceResponse],
+) -> CRLState | Literal["checked", "error"]:
+    """Like the function above, but from the head of each response, and with two more results.
 
-    A site may refuse this host too. A 403 comes from the revocation check, which has its own test.
+    `checked` means that the revocation check refuses revoked clients; it has its own test. `error`
+    means that they get the same error page as this host, which a site may also do on purpose.
     """
     connect = functools.cache(connect)
-    state = infer_crl_loaded_by_service(connect)
-    if state in {"none", "open"} and connect("own").startswith("HTTP/"):
-        return state if judge_refusal(connect("own")) == "none" else "shut"
+    if judge_refusal(connect("always")) == "newest":
+        return "checked"
+    state = infer_crl_loaded_by_service(lambda which: connect(which)[:STATUS_LENGTH])
+    own = connect("own")
+    if state in {"none", "open"} and own.startswith("HTTP/") and judge_refusal(own) == "shut":
+        # nginx rejects a certificate with a 400.
+        return "shut" if state == "open" and own.startswith("HTTP/1.1 400") else "error"
     if state in {"newest", "old"} and connect("always").startswith((UNREACHABLE, "HTTP/1.1 403")):
         return "shut"
     return state

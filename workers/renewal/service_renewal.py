@@ -536,7 +536,7 @@ class ServiceRenewer:
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
         if port := self._hooks.crl_test.outdated_port:
-            text = f"{port} admits revoked clients; check its log and CRL setting"
+            text = f"{port} has admitted a revoked client; check its log and CRL setting"
             yield _Fault("failed", "reload", text, admits_revoked=True)
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)

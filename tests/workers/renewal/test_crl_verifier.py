@@ -6,6 +6,8 @@ import pytest
 
 from workers.renewal import crl_check, logic
 
+REVOKED = f"403 Forbidden\r\n{logic.VERDICT_HEADER}: revoked\r\n"
+
 
 @pytest.mark.parametrize(
     ("own", "newest", "always", "none", "state"),
@@ -14,9 +16,11 @@ from workers.renewal import crl_check, logic
         (200, 200, 400, 400, "old"),
         (200, 200, 200, 400, "none"),
         (200, 200, 200, 200, "open"),
-        (403, 403, 403, 400, "shut"),
+        (403, 403, 403, 400, "error"),
+        (400, 400, 400, 400, "shut"),
+        (403, REVOKED, REVOKED, 400, "checked"),
         (200, 403, 403, 400, "shut"),
-        (502, 502, 502, 400, "shut"),
+        (502, 502, 502, 400, "error"),
     ],
 )
 def test_only_an_admitted_certificate_counts_against_a_port(own, newest, always, none, state):
@@ -34,7 +38,7 @@ def probe(monkeypatch, last, states, *, is_listening=True):
     monkeypatch.setattr(crl_check, "_is_on_own_crl", lambda *_: True)
     monkeypatch.setattr(crl_check, "_is_listening", lambda _: is_listening)
     monkeypatch.setattr(crl_check, "RELOAD_MS", 0)
-    monkeypatch.setattr(crl_check, "_make_client_certificate_probe", lambda _, name, __: name)
+    monkeypatch.setattr(crl_check, "_make_client_certificate_probe", lambda _, name, *__: name)
     monkeypatch.setattr(logic, "infer_crl_after_reload", states.get)
     return crl_check.probe_service(None, None, [PORT], list(states), last, is_routine=False)
 
@@ -50,6 +54,13 @@ def probe(monkeypatch, last, states, *, is_listening=True):
         (True, ("old.lan:8443",), {"new.lan": "open"}, True),
         (True, ("new.lan:443",), {"new.lan": "open"}, True),
         (True, ("old.lan:8443",), {"blog.lan": "open", "new.lan": "newest"}, False),
+        (False, ("new.lan:8443",), {"new.lan": "error"}, True),
+        (False, ("new.lan:8443",), {"new.lan": "newest", "blog.lan": "error"}, False),
+        (False, ("new.lan:8443",), {"new.lan": "shut"}, False),
+        (True, ("new.lan:8443",), {"new.lan": "shut", "blog.lan": "newest"}, True),
+        (True, ("new.lan:8443",), {"new.lan": "silent"}, True),
+        (True, ("new.lan:8443",), {"new.lan": "newest"}, False),
+        (True, ("new.lan:8443",), {"new.lan": "checked"}, False),
         (True, (), {"new.lan": "open"}, False),
     ],
 )
