@@ -98,6 +98,11 @@ class Paths(msgspec.Struct, frozen=True):
         return (self.data / "hook-runs" if self.separate_users else self.data) / "hook-runs.ndjson"
 
     @property
+    def hook_lock(self) -> Path:
+        """Guards the hook records. A settings change locks their directory until workers stop."""
+        return self.hook_log_file.with_suffix(".lock")
+
+    @property
     def broker_runtime_dir(self) -> Path:
         """Directory of the broker's sockets and marker files. No other user can write to it."""
         return self.run / "broker" if self.separate_users else self.run

@@ -46,6 +46,7 @@ class HookAttemptStore:
     """
 
     def __init__(self, paths: Paths) -> None:
+        self._lock = paths.hook_lock
         self._path = paths.hook_log_file.with_name("hooks-begun.json")
 
     def get(self, occasion: str, hook: str) -> HookAttempt:
@@ -73,7 +74,7 @@ class HookAttemptStore:
 
         Interrupted hooks keep their counts.
         """
-        with locks.lock_directory(self._path.parent):
+        with locks.lock_file(self._lock):
             prefixes = tuple(events)
             self._write_all_attempts(
                 entry
@@ -82,7 +83,7 @@ class HookAttemptStore:
             )
 
     def _upsert_attempt(self, attempt: HookAttempt) -> None:
-        with locks.lock_directory(self._path.parent):
+        with locks.lock_file(self._lock):
             self._write_all_attempts(
                 [
                     *(

@@ -13,11 +13,12 @@ class HookRunLog:
     """Reads and writes `hook-runs.ndjson`, which holds the 500 most recent runs."""
 
     def __init__(self, paths: Paths) -> None:
+        self._lock = paths.hook_lock
         self._path = paths.hook_log_file
 
     def append_run(self, run: HookRun) -> None:
         """Append one run. Safe for concurrent workers."""
-        with locks.lock_directory(self._path.parent):
+        with locks.lock_file(self._lock):
             lines = append_and_trim_hook_log_lines(self._read_log_lines(), msgspec.json.encode(run))
             write_atomic(self._path, b"\n".join(lines) + b"\n")
 

@@ -7,11 +7,13 @@ import signal
 import stat
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from broker.cli.node import hook_runs
+from broker.runtime import locks
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
@@ -32,6 +34,7 @@ from workers.renewal.hook import (
     HookProcessResult,
     run_hook_process,
 )
+from workers.renewal.hook_attempts import HookAttemptStore
 from workers.renewal.hook_log import HookRunLog
 from workers.renewal.hookset import HookSet
 from workers.renewal.logic import OUTPUT_BYTES_KEPT, RUNS_KEPT
@@ -331,3 +334,12 @@ def test_hook_run_from_the_command_line_as_a_test_has_the_dry_run_variable_set(
     unknown = run_hook_test_command(paths, "nothing")
     assert (unknown.returncode, unknown.stdout) == (2, "")
     assert "no hook" in unknown.stderr
+
+
+def test_hooks_are_recorded_while_a_settings_change_waits_for_the_worker(paths: Paths) -> None:
+    attempts, run = HookAttemptStore(paths), HookRun(UnixSeconds(0), "web", "renewed", 0, 0.0)
+    with ThreadPoolExecutor() as pool, locks.lock_directory(paths.home):
+        pool.submit(HookRunLog(paths).append_run, run).result(timeout=10)
+        pool.submit(attempts.clear_finished_attempts, ["renewed"]).result(timeout=10)
+        pool.submit(attempts.record_finish, "renewed", "web", succeeded=True).result(timeout=10)
+    assert attempts.get("renewed", "web").ended
