@@ -182,3 +182,18 @@ def test_proxmox_replaces_the_owners_files_only_after_saving_them(tmp_path, own)
     (saved,) = backups.iterdir()
     assert {file.name: file.read_text() for file in saved.iterdir()} == own
     assert saved.stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(
+    ("program", "site", "warns"),
+    [
+        ("nginx", "listen 443 ssl;\nserver_name wiki.lan;", True),
+        ("nginx", "listen 80;\nserver_name wiki.lan;", False),
+        ("nginx", None, True),
+        ("apache", "<VirtualHost *:443>", True),
+        ("apache", "<VirtualHost *:80>\nServerName wiki.lan", False),
+    ],
+)
+def test_advice_keeps_the_default_site_of_a_port_in_use(instruct, program, site, warns):
+    step = {"nginx": "default_server", "apache": "zz-web.conf"}[program]
+    assert (step in instruct(program, site).advice) == warns

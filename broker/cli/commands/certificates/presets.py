@@ -57,6 +57,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     default_port_only: bool = False
     settings: str = ""
     where: str = ""
+    keep_default: str = ""
     config_dir: str = ""
     former_directory: str = ""
 
@@ -126,7 +127,8 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             settings = self.settings.format(**values)
             return Instructions(self.where.format(**values), settings=settings)
         if self.config_file and (conflict := self._find_conflict(config, dns_names, port)):
-            advice = f"{conflict}. {self.where.format(**values)}"
+            steps = f"{self.keep_default} {self.where}" if self._may_have_site(port) else self.where
+            advice = f"{conflict}. {steps.format(**values).strip()}"
             return Instructions(advice, settings=self.settings.format(**values))
         shell, setup = "a shell", self.setup.format(**values)
         if not shutil.which("sudo", path=TOOL_PATH):
@@ -135,6 +137,13 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return Instructions(
             f"Paste these lines into {shell}. {self.effect.format(**values)}", setup
         )
+
+    def _may_have_site(self, port: int) -> bool:
+        try:
+            files = server_config.read(Path(self.config_file))
+        except OSError:
+            return True
+        return bool(server_config.locate(files, self.conflict.replace("{port}", str(port))))
 
     def _find_conflict(
         self, config: ServiceCertificateConfig, names: Sequence[str], port: int
