@@ -85,7 +85,8 @@ def lacks_cross_certificate(chain: Sequence[bytes], roots: Sequence[bytes], now:
 
 def format_name(name: x509.Name) -> str:
     """Return an untrusted distinguished name as printable text of bounded length."""
-    return replace_unprintable(name.rfc4514_string())[:NAME_LENGTH_MAX] or "(empty)"
+    text = name.rfc4514_string({x509.NameOID.SERIAL_NUMBER: "serialNumber"})
+    return truncate(replace_unprintable(text), NAME_LENGTH_MAX) or "(empty)"
 
 
 def _verify(
