@@ -306,10 +306,11 @@ def _describe_service(
     hint = f"certmesh cert {command}, on {host}"
     if state == "waiting" and deployments.is_service_down(report):
         hint = f"start it on {host}, or look in its log if it is running"
-    if report.admits_revoked and not is_expired:
+    if report.fails_crl_test and not is_expired:
         hint = (
-            f"make the server on {host} verify clients against {report.place}/crl.pem, and reload "
-            "it; if it should not check a CRL, repeat your `cert add` command with --no-crl-reload"
+            f"look in the server's log on {host}, make it verify clients with ca.pem and "
+            f"{report.place}/crl.pem, and reload it; if it should not check a CRL, repeat your "
+            "`cert add` command with --no-crl-reload"
         )
     if is_new and report.step == "probe" and not is_expired:
         # Not a command to paste, because `cert add` without its options would change the service.
@@ -342,14 +343,14 @@ def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSec
         "stale": "does not serve its new certificate",
         "failed": f"failed at the {report.step} step" if report.step else "failed",
     }.get(deployments.judge_report(report), "")
-    if report.admits_revoked:
-        failure = "does not enforce the CRL"
+    if report.fails_crl_test:
+        failure = "checks client certificates wrongly"
     if failure and report.detail:
         failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:
         expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"
         return f"{failure} and {expiry}" if failure else expiry
-    if failure and report.not_after is not None and not report.admits_revoked:
+    if failure and report.not_after is not None and not report.fails_crl_test:
         left = format_duration_floor(report.not_after - now)
         return f"{failure}; its deployed certificate expires in {left}"
     return failure

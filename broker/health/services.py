@@ -77,7 +77,7 @@ def _alert(
     is_down = entry.name in row.down_since and now - row.down_since[entry.name] >= delay_s
     if state == "stale" or is_down or _stays_revoked(node, entry, now):
         events.append("served.mismatch")
-    has_failed = entry.step and entry.state != "revoked" and not report.admits_revoked
+    has_failed = entry.step and entry.state != "revoked" and not report.fails_crl_test
     detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     about = format_service_subject(member_id, entry.name)
     return tuple(Notice(event, about, entry.host, detail) for event in events)

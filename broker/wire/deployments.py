@@ -32,8 +32,8 @@ class DeploymentReport(Body, frozen=True):
 
     `state` is the result of the last deployment. `verdict` is the state of the service, which also
     covers its renewal, its names and its CRL, and is null from an older node. `is_down` means that
-    the files are in place, but the service is stopped or its port is closed. `admits_revoked` means
-    that it has its certificate, but a port does not enforce the current CRL.
+    the files are in place, but the service is stopped or its port is closed. `fails_crl_test` means
+    that it has its certificate, but a port admits revoked clients or refuses valid ones.
     """
 
     label: ids.Host
@@ -47,7 +47,7 @@ class DeploymentReport(Body, frozen=True):
     setup: ServiceSetup | None = None
     verdict: ids.DeploymentState | None = None
     is_down: bool = False
-    admits_revoked: bool = False
+    fails_crl_test: bool = False
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]

@@ -62,6 +62,13 @@ CRL_ARRIVAL_MS: Final = 15_000
 """How long a site gets to enforce a CRL that may have been signed just now."""
 RELOAD_MS: Final = 5_000
 """How long a service gets to finish a reload that it has accepted."""
+FAULTS: Final = {
+    "old": "has an outdated CRL, so it may admit revoked clients",
+    "none": "admits revoked clients",
+    "open": "admits any client, even a revoked one",
+    "error": "answers / with the same error for valid and revoked clients, so it may admit both",
+    "shut": "refuses valid clients, such as this host",
+}
 
 Pairs = dict[str, tuple[Path, Path] | None]
 
@@ -137,42 +144,48 @@ def probe_service(
     sans: Sequence[str],
     last: logic.CRLTest,
     *,
-    is_routine: bool,
+    expects_newest: bool,
 ) -> logic.CRLTest | None:
     """Test each port by every client path. Return None if a test would prove nothing now.
 
-    A routine test only asks whether a service that has checked a CRL still checks any. A failed
-    service must pass to recover, so stopping it or giving it another name or port is no repair.
+    A service that has checked a CRL must go on doing so, wherever it did. If those names or ports
+    are gone, it must do so at a new one. Stopping it neither raises nor clears a fault.
     """
-    if last.outdated_port and not all(map(_is_listening, targets)):
+    if last.fault and not all(map(_is_listening, targets)):
         return None
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
-        readers, passed, unproven = set(last.readers), set(), {}
+        readers, passed, unchecked = set(last.readers), set(), {}
         for name, address, is_main in _iter_client_paths(targets, sans):
             parsed = parse_tls_probe_target(address)
             path, place = f"{name}:{parsed.port}", f"{name} at {address}" if name else address
             connect = _make_client_certificate_probe(
                 parsed, name or parsed.host, pairs, HEAD_LENGTH
             )
-            faults = {"open", "error"} if path in readers else set()  # another name may be public
+            is_reader = path in readers
+            faults = {"open", "error", "shut"} if is_reader else set()  # other names may be public
             faults |= {"none"} if readers else set()
-            faults |= set() if is_routine else {"old"}
+            faults |= {"old"} if expects_newest else set()
             deadline_ms = boottime_ms() + RELOAD_MS
-            while (state := logic.infer_crl_after_reload(connect)) in faults:
+            while (state := logic.infer_crl_after_reload(connect, is_reader=is_reader)) in faults:
                 if boottime_ms() >= deadline_ms:
-                    readers |= {path} if is_main else set()
-                    return logic.CRLTest(place, tuple(sorted(readers)))
+                    known = tuple(sorted(readers | {path} if is_main else readers))
+                    return logic.CRLTest(f"{place} {FAULTS[state]}", known, last.public_ports)
                 select.poll().poll(RETRY_MS)
-            if is_main and state in {"newest", "checked"}:
-                passed.add(path)
-                readers = readers | {path} if state == "newest" else readers - {path}
-            elif is_main:
-                unproven[path] = place
-    failing = [place for path, place in unproven.items() if path in readers or not passed]
-    is_open = last.outdated_port and readers and failing
-    return logic.CRLTest(failing[0] if is_open else "", tuple(sorted(readers)))
+            if not is_main:
+                continue
+            if state in {"newest", "old", "checked"}:
+                passed.add(parsed.port)
+                readers = readers - {path} if state == "checked" else readers | {path}
+            elif state != "silent":
+                unchecked[parsed.port] = f"{place} {FAULTS[state]}"
+            elif last.fault:
+                return None
+    if readers and not passed:
+        moved = (text for port, text in unchecked.items() if port not in last.public_ports)
+        return msgspec.structs.replace(last, fault=next(moved, last.fault))
+    return logic.CRLTest("", tuple(sorted(readers)), tuple(sorted(unchecked.keys() - passed)))
 
 
 def _iter_client_paths(

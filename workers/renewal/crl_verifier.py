@@ -35,7 +35,7 @@ class CRLVerifier:
     def is_testing_repair(self) -> bool:
         """Whether a reload may have repaired a failed port, so that a command should wait."""
         hooks = self._hooks
-        return bool(hooks.crl_test.outdated_port) and self._finished_after != hooks.reload_count
+        return bool(hooks.crl_test.fault) and self._finished_after != hooks.reload_count
 
     @property
     def has_result(self) -> bool:
@@ -55,7 +55,7 @@ class CRLVerifier:
         if result and (tested, self._finished_after) == (self._versions, hooks.reload_count):
             loaded, current = tested
             # The test needs the very newest CRL, which is not loaded if it revokes nothing more.
-            if result.outdated_port and hooks.is_crl_unverified and loaded != current:
+            if result.fault and hooks.is_crl_unverified and loaded != current:
                 return hooks.request_crl_reload()
             self._routine_due_ms = boottime_ms() + ROUTINE_MS
             hooks.record_crl_test(result)
@@ -68,8 +68,9 @@ class CRLVerifier:
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
         from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)
 
-        last, is_routine = self._hooks.crl_test, not self._hooks.is_crl_unverified
+        last, (loaded, current) = self._hooks.crl_test, self._versions
+        expects_newest = self._hooks.is_crl_unverified or loaded == current
         with suppress(MeshError, OSError):
             self._result = crl_check.probe_service(
-                self._paths, primary, self._targets, sans, last, is_routine=is_routine
+                self._paths, primary, self._targets, sans, last, expects_newest=expects_newest
             )

@@ -379,6 +379,7 @@ ServiceResponse = str
 REFUSED, SILENT, UNREACHABLE = "refused", "silent", "unreached"
 STATUS_LENGTH = 12
 """Length of `HTTP/1.1 200`."""
+_OVERLOADED = ("HTTP/1.1 429", "HTTP/1.1 5")
 
 
 def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CRLState:
@@ -403,31 +404,47 @@ def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CR
 
 
 class CRLTest(msgspec.Struct, frozen=True):
-    """A port that admits revoked clients, or "", and the ports and names known to check a CRL."""
+    """How a service failed the CRL test, or "", and what the earlier tests have shown.
 
-    outdated_port: str = ""
+    `readers` are the `name:port` pairs known to check a CRL. `public_ports` checked none while the
+    service was healthy.
+    """
+
+    fault: str = ""
     readers: tuple[str, ...] = ()
+    public_ports: tuple[int, ...] = ()
 
 
 def infer_crl_after_reload(
-    connect: Callable[[str], ServiceResponse],
+    connect: Callable[[str], ServiceResponse], *, is_reader: bool
 ) -> CRLState | Literal["checked", "error"]:
     """Like the function above, but from the head of each response, and with two more results.
 
     `checked` means that the revocation check refuses revoked clients; it has its own test. `error`
     means that they get the same error page as this host, which a site may also do on purpose.
+    A plain 403 may come from that check too, unless the site is known to read a CRL.
     """
     connect = functools.cache(connect)
-    if judge_refusal(connect("always")) == "newest":
+    revoked, own = connect("always"), connect("own")
+    if revoked == UNREACHABLE:
+        return "silent"
+    if judge_refusal(revoked) == "newest":
         return "checked"
-    state = infer_crl_loaded_by_service(lambda which: connect(which)[:STATUS_LENGTH])
-    own = connect("own")
-    if state in {"none", "open"} and own.startswith("HTTP/") and judge_refusal(own) == "shut":
+
+    def get_status(which: str) -> ServiceResponse:
+        # A rate limit or a failing backend changes the status without regard to the certificate.
+        both = own, connect(which)
+        is_noise = any(one.startswith(_OVERLOADED) for one in both) and all(
+            one.startswith(_OVERLOADED) or judge_refusal(one) == "none" for one in both
+        )
+        return (own if is_noise else connect(which))[:STATUS_LENGTH]
+
+    state = infer_crl_loaded_by_service(get_status)
+    if state in {"none", "open"} and own.startswith("HTTP/") and judge_refusal(revoked) == "shut":
         # nginx rejects a certificate with a 400.
         return "shut" if state == "open" and own.startswith("HTTP/1.1 400") else "error"
-    if state in {"newest", "old"} and connect("always").startswith((UNREACHABLE, "HTTP/1.1 403")):
-        return "shut"
-    return state
+    is_forbidden = state in {"newest", "old"} and revoked.startswith("HTTP/1.1 403")
+    return "checked" if is_forbidden and not is_reader else state
 
 
 def infer_crl_enforced_by_proxy(connect: Callable[[str], ServiceResponse]) -> CRLState:

@@ -146,7 +146,7 @@ class ServiceHooks(HookSet):
         return self._read_load_record().crl_digest, _digest_crl(self._read_ca_and_crl_files())
 
     def record_crl_test(self, result: CRLTest) -> None:
-        self.is_crl_unverified, self.crl_test = bool(result.outdated_port), result
+        self.is_crl_unverified, self.crl_test = bool(result.fault), result
         self._update_load_record(is_crl_unverified=self.is_crl_unverified, crl_test=result)
 
     def request_crl_reload(self) -> bool:

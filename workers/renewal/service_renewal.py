@@ -105,7 +105,7 @@ class _Fault(msgspec.Struct, frozen=True):
     step: DeploymentStep
     text: str
     is_down: bool = False
-    admits_revoked: bool = False
+    fails_crl_test: bool = False
 
 
 class _Task(msgspec.Struct):
@@ -514,7 +514,7 @@ class ServiceRenewer:
             step=first.step,
             detail=detail,
             is_down=first.is_down,
-            admits_revoked=first.admits_revoked,
+            fails_crl_test=first.fails_crl_test,
         )
 
     def _iter_faults(self, record: logic.DeploymentRecord | None) -> Iterator[_Fault]:
@@ -535,9 +535,8 @@ class ServiceRenewer:
             )
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
-        if port := self._hooks.crl_test.outdated_port:
-            text = f"{port} has admitted a revoked client; check its log and CRL setting"
-            yield _Fault("failed", "reload", text, admits_revoked=True)
+        if text := self._hooks.crl_test.fault:
+            yield _Fault("failed", "reload", text, fails_crl_test=True)
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)
 

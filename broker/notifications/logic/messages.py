@@ -236,8 +236,8 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
             "certificate renewal is failing for services on {host}: {service}",
         ),
         "hook.failed": (
-            "service {service} on {host} has not loaded its certificate or CRL",
-            "services on {host} have not loaded their certificate or CRL: {service}",
+            "service {service} on {host} has a problem with its certificate or CRL",
+            "services on {host} have a problem with their certificate or CRL: {service}",
         ),
         "served.mismatch": (
             "service {service} on {host} is not serving a current certificate",

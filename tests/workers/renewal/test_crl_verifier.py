@@ -18,20 +18,29 @@ REVOKED = f"403 Forbidden\r\n{logic.VERDICT_HEADER}: revoked\r\n"
         (200, 200, 200, 200, "open"),
         (403, 403, 403, 400, "error"),
         (400, 400, 400, 400, "shut"),
+        (503, 503, 200, 503, "open"),
+        (302, 429, 302, 429, "open"),
+        (503, 400, 400, 400, "newest"),
         (403, REVOKED, REVOKED, 400, "checked"),
-        (200, 403, 403, 400, "shut"),
+        (200, 403, 403, 400, "checked"),
         (502, 502, 502, 400, "error"),
     ],
 )
 def test_only_an_admitted_certificate_counts_against_a_port(own, newest, always, none, state):
     statuses = {"own": own, "newest": newest, "always": always, "none": none}
-    assert logic.infer_crl_after_reload(lambda which: f"HTTP/1.1 {statuses[which]}") == state
+    responses = {which: f"HTTP/1.1 {status}" for which, status in statuses.items()}
+    assert logic.infer_crl_after_reload(responses.get, is_reader=False) == state
+
+
+def test_known_reader_may_refuse_with_403():
+    responses = {"own": "HTTP/1.1 200", "newest": "HTTP/1.1 403", "always": "HTTP/1.1 403"}
+    assert logic.infer_crl_after_reload(responses.get, is_reader=True) == "newest"
 
 
 PORT = "tcp://127.0.0.2:8443"
 
 
-def probe(monkeypatch, last, states, *, is_listening=True):
+def probe(monkeypatch, last, states, *, is_listening=True, expects_newest=True):
     """Test a port that answers for each name in `states` as given there."""
     fetched = nullcontext((1, "", {"newest": None}))
     monkeypatch.setattr(crl_check, "_fetch_test_certificates", lambda *_: fetched)
@@ -39,8 +48,10 @@ def probe(monkeypatch, last, states, *, is_listening=True):
     monkeypatch.setattr(crl_check, "_is_listening", lambda _: is_listening)
     monkeypatch.setattr(crl_check, "RELOAD_MS", 0)
     monkeypatch.setattr(crl_check, "_make_client_certificate_probe", lambda _, name, *__: name)
-    monkeypatch.setattr(logic, "infer_crl_after_reload", states.get)
-    return crl_check.probe_service(None, None, [PORT], list(states), last, is_routine=False)
+    monkeypatch.setattr(logic, "infer_crl_after_reload", lambda name, **_: states[name])
+    return crl_check.probe_service(
+        None, None, [PORT], list(states), last, expects_newest=expects_newest
+    )
 
 
 @pytest.mark.parametrize(
@@ -49,16 +60,17 @@ def probe(monkeypatch, last, states, *, is_listening=True):
         (False, ("new.lan:8443",), {"new.lan": "open"}, True),
         (False, ("old.lan:8443",), {"new.lan": "none"}, True),
         (False, ("new.lan:443",), {"new.lan": "none"}, True),
-        (False, ("old.lan:8443",), {"new.lan": "open"}, False),
+        (False, ("old.lan:8443",), {"new.lan": "open"}, True),
+        (False, ("new.lan:443",), {"new.lan": "open"}, True),
         (False, (), {"new.lan": "none"}, False),
         (True, ("old.lan:8443",), {"new.lan": "open"}, True),
         (True, ("new.lan:443",), {"new.lan": "open"}, True),
         (True, ("old.lan:8443",), {"blog.lan": "open", "new.lan": "newest"}, False),
         (False, ("new.lan:8443",), {"new.lan": "error"}, True),
         (False, ("new.lan:8443",), {"new.lan": "newest", "blog.lan": "error"}, False),
-        (False, ("new.lan:8443",), {"new.lan": "shut"}, False),
+        (False, ("new.lan:8443",), {"new.lan": "shut"}, True),
         (True, ("new.lan:8443",), {"new.lan": "shut", "blog.lan": "newest"}, True),
-        (True, ("new.lan:8443",), {"new.lan": "silent"}, True),
+        (False, ("new.lan:8443",), {"new.lan": "silent"}, False),
         (True, ("new.lan:8443",), {"new.lan": "newest"}, False),
         (True, ("new.lan:8443",), {"new.lan": "checked"}, False),
         (True, (), {"new.lan": "open"}, False),
@@ -68,10 +80,24 @@ def test_service_must_go_on_checking_the_crl_under_a_new_name_or_port(
     monkeypatch, had_failed, readers, states, fails
 ):
     result = probe(monkeypatch, logic.CRLTest(PORT if had_failed else "", readers), states)
-    assert bool(result.outdated_port) == fails
+    assert bool(result.fault) == fails
     assert probe(monkeypatch, result, states) == result
 
 
 def test_stopping_a_failed_service_is_no_repair(monkeypatch):
     last = logic.CRLTest(PORT, ("new.lan:8443",))
     assert probe(monkeypatch, last, {"new.lan": "silent"}, is_listening=False) is None
+    assert probe(monkeypatch, last, {"new.lan": "silent"}) is None
+
+
+@pytest.mark.parametrize("fault", ["", "port 443 admits revoked clients"])
+def test_probing_only_the_public_port_neither_raises_nor_clears_a_fault(monkeypatch, fault):
+    last = logic.CRLTest(fault, ("new.lan:443",), (8443,))
+    assert probe(monkeypatch, last, {"new.lan": "open"}) == last
+
+
+@pytest.mark.parametrize("expects_newest", [False, True])
+def test_older_crl_is_a_fault_once_the_newest_was_delivered(monkeypatch, expects_newest):
+    last = logic.CRLTest("", ("new.lan:8443",))
+    result = probe(monkeypatch, last, {"new.lan": "old"}, expects_newest=expects_newest)
+    assert bool(result.fault) == expects_newest

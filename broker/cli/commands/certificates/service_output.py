@@ -48,7 +48,7 @@ def print_result(
         ctx.screen.print_note(
             "a revocation does not restart it; if it checks client certificates, add --crl-reload"
         )
-    if report.state == "served" and not report.admits_revoked:
+    if report.state == "served" and not report.fails_crl_test:
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
         if remark := read_last_deployment_result(service.path).detail:
             ctx.screen.print_note(remark)
@@ -152,7 +152,7 @@ def print_next_steps(
         if not ctx.json:
             ctx.screen.print_multiline(instructions.settings)
         return Exit.ATTENTION
-    needs_settings = (report.detail and not report.admits_revoked) or result.is_unverified
+    needs_settings = (report.detail and not report.fails_crl_test) or result.is_unverified
     if preset and needs_settings and not ctx.json:
         ctx.screen.print_note(
             f"{preset} does not serve it yet: {report.detail}"
