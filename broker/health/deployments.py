@@ -309,8 +309,9 @@ def _describe_service(
     if report.fails_crl_test and not is_expired:
         hint = (
             f"look in the server's log on {host}, make it verify clients with ca.pem and "
-            f"{report.place}/crl.pem, and reload it; if it should not check a CRL, repeat your "
-            "`cert add` command with --no-crl-reload"
+            f"{report.place}/crl.pem, and reload it; if revocations do not reload it, repeat your "
+            "`cert add` command with --crl-reload; if you turned the check off on purpose, repeat "
+            "it with --no-crl-reload, and then with --crl-reload if another port still checks"
         )
     if is_new and report.step == "probe" and not is_expired:
         # Not a command to paste, because `cert add` without its options would change the service.

@@ -32,10 +32,11 @@ class CRLVerifier:
         self._started_after = self._finished_after = self._routine_due_ms = 0
 
     @property
-    def is_testing_repair(self) -> bool:
-        """Whether a reload may have repaired a failed port, so that a command should wait."""
+    def is_testing_reload(self) -> bool:
+        """Whether a reload may have repaired or broken a port, so that a command should wait."""
         hooks = self._hooks
-        return bool(hooks.crl_test.fault) and self._finished_after != hooks.reload_count
+        may_change = hooks.crl_test.fault or (hooks.crl_test.readers and hooks.is_crl_unverified)
+        return bool(may_change) and self._finished_after != hooks.reload_count
 
     @property
     def has_result(self) -> bool:
@@ -68,9 +69,11 @@ class CRLVerifier:
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
         from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)
 
-        last, (loaded, current) = self._hooks.crl_test, self._versions
-        expects_newest = self._hooks.is_crl_unverified or loaded == current
+        hooks, last, (loaded, current) = self._hooks, self._hooks.crl_test, self._versions
         with suppress(MeshError, OSError):
+            expects_newest = (
+                hooks.is_crl_unverified or loaded == current or hooks.has_missed_revocations()
+            )
             self._result = crl_check.probe_service(
                 self._paths, primary, self._targets, sans, last, expects_newest=expects_newest
             )

@@ -145,6 +145,12 @@ class ServiceHooks(HookSet):
         """Return digests of the CRL that the service was last told to load, and of the node's."""
         return self._read_load_record().crl_digest, _digest_crl(self._read_ca_and_crl_files())
 
+    def has_missed_revocations(self) -> bool:
+        """Return whether the revoked certificates have changed since the last reload."""
+        loaded = self._read_load_record().trust
+        current = trust_changes.summarize(self._read_ca_and_crl_files())
+        return loaded is not None and loaded.revocations != current.revocations
+
     def record_crl_test(self, result: CRLTest) -> None:
         self.is_crl_unverified, self.crl_test = bool(result.fault), result
         self._update_load_record(is_crl_unverified=self.is_crl_unverified, crl_test=result)

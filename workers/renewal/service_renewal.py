@@ -460,7 +460,7 @@ class ServiceRenewer:
         """Save the status if it has changed, and return whether the report has."""
         record = self._deployer.describe_state()
         is_probing = record is not None and record.is_probing
-        is_probing |= self._crl_verifier.is_testing_repair and not self._trust.error
+        is_probing |= self._crl_verifier.is_testing_reload and not self._trust.error
         with contextlib.suppress(OSError):
             if self._trust.error and not self._hooks.find_pending_ca_or_crl_change_event():
                 self._trust.error = ""  # a deployment has delivered them since

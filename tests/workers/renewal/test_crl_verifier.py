@@ -1,10 +1,13 @@
 """What a port's responses to the test certificates prove after a reload."""
 
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
+from tests.support.polling import eventually
 from workers.renewal import crl_check, logic
+from workers.renewal.crl_verifier import CRLVerifier
 
 REVOKED = f"403 Forbidden\r\n{logic.VERDICT_HEADER}: revoked\r\n"
 
@@ -101,3 +104,20 @@ def test_older_crl_is_a_fault_once_the_newest_was_delivered(monkeypatch, expects
     last = logic.CRLTest("", ("new.lan:8443",))
     result = probe(monkeypatch, last, {"new.lan": "old"}, expects_newest=expects_newest)
     assert bool(result.fault) == expects_newest
+
+
+@pytest.mark.parametrize(
+    ("loaded", "has_missed", "expected"),
+    [("new", False, True), ("old", False, False), ("old", True, True)],
+)
+def test_routine_test_excuses_an_older_crl_only_if_it_revokes_the_same(
+    monkeypatch, loaded, has_missed, expected
+):
+    hooks = Mock(crl_test=logic.CRLTest("", ("new.lan:8443",)), is_crl_unverified=False)
+    hooks.read_crl_versions.return_value = loaded, "new"
+    hooks.has_missed_revocations.return_value = has_missed
+    monkeypatch.setattr(crl_check, "probe_service", probe_service := Mock())
+    verifier = CRLVerifier(None, hooks, [PORT])
+    verifier.advance(Mock(), Mock())
+    eventually(lambda: verifier.has_result)
+    assert probe_service.call_args.kwargs == {"expects_newest": expected}
