@@ -9,6 +9,8 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from broker.clock import boottime_ms
 from broker.errors import MeshError
 from broker.runtime.paths import Paths
@@ -57,7 +59,9 @@ class CRLVerifier:
             loaded, current = tested
             # The test needs the very newest CRL, which is not loaded if it revokes nothing more.
             if result.fault and hooks.is_crl_unverified and loaded != current:
-                return hooks.request_crl_reload()
+                if hooks.request_crl_reload():
+                    return True
+                result = replace(result, fault=hooks.crl_test.fault)  # the routine test decides
             self._routine_due_ms = boottime_ms() + ROUTINE_MS
             hooks.record_crl_test(result)
         elif (primary := find_primary()) and (live := store.load_live_certificate()):

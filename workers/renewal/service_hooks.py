@@ -156,10 +156,9 @@ class ServiceHooks(HookSet):
         self._update_load_record(is_crl_unverified=self.is_crl_unverified, crl_test=result)
 
     def request_crl_reload(self) -> bool:
-        """Make a reload due and return True, or give up the test if it would take a restart."""
+        """Make a reload due and return True, unless it would take a restart or is forbidden."""
         loaded = self._read_load_record().trust
         if loaded is None or self._config.restart or not trust_changes.may_reload(self._config):
-            self.record_crl_test(self.crl_test)
             return False
         self._update_load_record(trust=replace(loaded, revocations=""))
         return True

@@ -179,7 +179,7 @@ class Report:
         if not self._ctx.json:
             self._ctx.screen.print_note(
                 "other servers refuse it only if they check the CRL; a probed one that fails to "
-                "load it shows within a minute in: " + self._ctx.format_command("status")
+                "load it shows within minutes in: " + self._ctx.format_command("status")
             )
         if silent and not self._ctx.json:
             hosts = abbreviate_list(silent, limit=HOSTS_SHOWN)

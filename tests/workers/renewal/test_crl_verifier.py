@@ -121,3 +121,17 @@ def test_routine_test_excuses_an_older_crl_only_if_it_revokes_the_same(
     verifier.advance(Mock(), Mock())
     eventually(lambda: verifier.has_result)
     assert probe_service.call_args.kwargs == {"expects_newest": expected}
+
+
+def test_reader_is_remembered_if_the_crl_changes_during_its_first_test(monkeypatch):
+    """A service that may not be reloaded gets no second test unless it is a known reader."""
+    hooks = Mock(crl_test=logic.CRLTest(), is_crl_unverified=True)
+    hooks.read_crl_versions.return_value = "old", "new"
+    hooks.request_crl_reload.return_value = False
+    outdated = logic.CRLTest("has an outdated CRL", ("new.lan:8443",))
+    monkeypatch.setattr(crl_check, "probe_service", Mock(return_value=outdated))
+    verifier = CRLVerifier(None, hooks, [PORT])
+    verifier.advance(Mock(), Mock())
+    eventually(lambda: verifier.has_result)
+    assert not verifier.advance(Mock(), Mock())
+    hooks.record_crl_test.assert_called_once_with(logic.CRLTest("", outdated.readers))
