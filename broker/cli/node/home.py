@@ -155,8 +155,8 @@ def check_not_enrolled(home: Path) -> None:
     if paths.membership.exists():
         command = f"certmesh --home {shlex.quote(str(home))}"
         reset_hint = (
-            f"if this host was revoked, run {command} leave; to destroy that mesh and start over, "
-            f"run {command} ca destroy, then retry"
+            f"to destroy that mesh and start over, run {command} ca destroy, then retry; "
+            f"if this host was revoked, run {command} leave instead"
             if paths.authority.exists()
             else f"if that mesh no longer accepts this host, run {command} join --again INVITE"
         )
