@@ -33,7 +33,14 @@ from workers.shared.certificates.key import make_key_and_csr
 PORT = reserve_ports()
 CALLER, MEMBER = "127.0.0.50", "127.0.0.60"
 SOURCES = tuple(f"127.0.0.{number}" for number in range(2, 21))
-"""The limit for one request during the attack on a busy machine. It takes 5 ms when idle."""
+OUTCOMES = (
+    "lying_length 400",
+    "deep_body 400",
+    "huge_headers refused",
+    "never_reading refused",
+    "hammering refused",
+    "noise ended",
+)
 REQUEST_COUNT = 20
 GROWTH_BYTES_MAX = 160 * 1024 * 1024
 """Allows for 500 TLS connections at 0.2 MB each. The allocator reuses what it retains."""
@@ -137,6 +144,8 @@ def test_legitimate_requests_succeed_while_both_listeners_are_attacked(
     attacks = (
         AttackSpec(PORT, every, SOURCES),
         AttackSpec(PORT, every, SOURCES[:1], each=10),
+        # Slow clients may take all the connections that an address is allowed.
+        AttackSpec(PORT, ("lying_length", "deep_body"), ("127.0.0.30",)),
         AttackSpec(PORT + 1, PRE_HTTP_ATTACK_NAMES, SOURCES, each=2),
         AttackSpec(
             PORT + 1,
@@ -159,18 +168,10 @@ def test_legitimate_requests_succeed_while_both_listeners_are_attacked(
         ]
         renewed = two_node_mesh.nas.run("cert", "renew", timeout=120)
         heartbeat_arrived = eventually(lambda: member_last_seen_time(two_node_mesh) > seen_before)
+        eventually(lambda: attack.has_seen(*OUTCOMES))
     assert responses == [200] * REQUEST_COUNT * 2
     assert renewed.returncode == 0, renewed.stdout
     assert heartbeat_arrived
-    for outcome in (
-        "lying_length 400",
-        "deep_body 400",
-        "huge_headers refused",
-        "never_reading refused",
-        "hammering refused",
-        "noise ended",
-    ):
-        assert attack.seen.get(outcome), attack.seen
     eventually(lambda: count_open_fds(gateway) <= before[0] + 8)
     assert read_process_rss_bytes(gateway) < before[1] + GROWTH_BYTES_MAX
     after = two_node_mesh.atlas.get_program_pids()

@@ -1,10 +1,10 @@
 """Misbehaving TLS clients for denial-of-service tests against a local node.
 
 They run in a separate process so that they do not slow down the test itself. They connect from
-addresses in 127.0.0.0/8, verify no certificates, and count how their connections end.
+addresses in 127.0.0.0/8, verify no certificates, and report how their connections end.
 
-`python -m tests.system.faults.injectors.siege SPECS` runs until its standard input closes, then
-prints the counts as JSON.
+`python -m tests.system.faults.injectors.siege SPECS` runs until its standard input closes, and
+prints each outcome when it first occurs.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import os
 import ssl
 import subprocess
 import sys
-from collections import Counter
+import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -246,54 +246,52 @@ HTTP_ATTACK_NAMES = tuple(attack.__name__ for attack in HTTP_ATTACKS)
 
 
 class AttackRunner:
-    """A context manager that runs the attacks in a subprocess.
-
-    Attributes:
-        seen: Count of each attack outcome, such as `slow_body 408`; filled on exit.
-    """
+    """A context manager that runs the attacks in a subprocess."""
 
     def __init__(self, *orders: AttackSpec) -> None:
-        self.seen: dict[str, int] = {}
         self._orders = msgspec.json.encode(orders).decode()
-        self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
+        self._output = tempfile.NamedTemporaryFile()
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.system.faults.injectors.siege", self._orders],
             stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
+            stdout=self._output,
         )
         return self
 
     def __exit__(self, *_: object) -> None:
-        assert self._process is not None
-        try:
-            out, _err = self._process.communicate(timeout=30)
-        except subprocess.TimeoutExpired:
+        with self._output, self._process:
             self._process.kill()
-            out, _err = self._process.communicate()
-        self.seen = msgspec.json.decode(out or b"{}")
+
+    def has_seen(self, *outcomes: str) -> bool:
+        """Assert that each outcome, such as `slow_body 408`, has occurred."""
+        missing = set(outcomes).difference(Path(self._output.name).read_text().splitlines())
+        assert not missing, missing
+        return True
 
 
 async def repeat_attack(
-    target: TLSAttackTarget, attack: Attack, source: str, seen: "Counter[str]"
+    target: TLSAttackTarget, attack: Attack, source: str, seen: set[str]
 ) -> None:
-    """Repeat an attack until canceled, counting its outcomes."""
+    """Repeat an attack until canceled, printing each outcome that is new."""
     name = getattr(attack, "__name__", "attack")
     while True:
         try:
             answer = await attack(target, source)
         except (OSError, EOFError, TimeoutError):  # ssl.SSLError is an OSError
-            seen[f"{name} refused"] += 1
+            status = "refused"
         else:
             status = answer.split(b" ", 2)[1].decode() if answer[:5] == b"HTTP/" else "ended"
-            seen[f"{name} {status}"] += 1
+        if (outcome := f"{name} {status}\n") not in seen:
+            seen.add(outcome)
+            os.write(sys.stdout.fileno(), outcome.encode())
         await asyncio.sleep(AGAIN_S)
 
 
-async def run_attacks(orders: Sequence[AttackSpec]) -> "Counter[str]":
-    """Run the attacks until standard input closes, and return the outcome counts."""
-    seen: Counter[str] = Counter()
+async def run_attacks(orders: Sequence[AttackSpec]) -> None:
+    """Run the attacks until standard input closes."""
+    seen: set[str] = set()
     work = [
         asyncio.ensure_future(repeat_attack(make_attack_target(order), ATTACKS[name], source, seen))
         for order in orders
@@ -304,7 +302,6 @@ async def run_attacks(orders: Sequence[AttackSpec]) -> "Counter[str]":
     await asyncio.get_running_loop().run_in_executor(None, sys.stdin.buffer.read)
     for task in work:
         task.cancel()
-    return seen
 
 
 def make_attack_target(order: AttackSpec) -> TLSAttackTarget:
@@ -321,7 +318,5 @@ def make_attack_target(order: AttackSpec) -> TLSAttackTarget:
 if __name__ == "__main__":
     orders = msgspec.json.decode(sys.argv[1].encode(), type=tuple[AttackSpec, ...])
     # Avoid `asyncio.run`, which would wait for graceful connection shutdowns.
-    counts = asyncio.new_event_loop().run_until_complete(run_attacks(orders))
-    sys.stdout.buffer.write(msgspec.json.encode(dict(counts)))
-    sys.stdout.buffer.flush()
+    asyncio.new_event_loop().run_until_complete(run_attacks(orders))
     os._exit(0)
