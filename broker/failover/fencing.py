@@ -73,7 +73,7 @@ def plan_poll(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
 def take_poll(failover: FailoverState) -> tuple[NodeEndpoint, ...]:
     poll = failover.fence_poll
     due, poll.due = poll.due, ()
-    poll.asked |= {endpoint.host for endpoint in due}
+    poll.asked = frozenset(endpoint.host for endpoint in due)  # the previous round has ended
     return due
 
 
