@@ -305,13 +305,16 @@ def _describe_service(
     command = "list" if state == "waiting" else f"renew {label}"
     hint = f"certmesh cert {command}, on {host}"
     if state == "waiting" and deployments.is_service_down(report):
-        hint = f"start it on {host}, or look in its log if it is running"
+        hint = (
+            f"start it on {host}, or look in its log if it is running; if its port has changed, "
+            "repeat your `cert add` command with the new --probe"
+        )
     if report.fails_crl_test and not is_expired:
         hint = (
             f"look in the server's log on {host}, make it verify clients with ca.pem and "
             f"{report.place}/crl.pem, and reload it; if revocations do not reload it, repeat your "
             "`cert add` command with --crl-reload; if you turned the check off on purpose, repeat "
-            "it with --no-crl-reload, and then with --crl-reload if another port still checks"
+            "it once with --reset-crl-test"
         )
     if is_new and report.step == "probe" and not is_expired:
         # Not a command to paste, because `cert add` without its options would change the service.

@@ -638,4 +638,4 @@ def test_remedy_for_admitting_revoked_clients_names_the_crl(mesh: InProcessMesh)
     report(mesh, replace(failed, fails_crl_test=True))
     [problem] = (p for p in get_status(mesh.primary()).problems if p.code == "service.failed")
     assert "/srv/tls/crl.pem" in problem.remedy
-    assert "--no-crl-reload" in problem.remedy
+    assert "--reset-crl-test" in problem.remedy

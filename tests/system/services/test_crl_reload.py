@@ -199,5 +199,8 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
         with suppress(subprocess.CalledProcessError):  # a routine test may have come first
             add(*options)
         eventually(lambda: read_state() == "failed", 120)
-        add("--no-crl-reload", *options)
+        with pytest.raises(subprocess.CalledProcessError):
+            add("--no-crl-reload", *options)
+        assert read_state() == "failed"
+        add("--reset-crl-test", *options)
         assert read_state() == "served"

@@ -121,6 +121,11 @@ _REQUIRED_WITH = (
     "reload, but not for a restart).",
 )
 @click.option(
+    "--reset-crl-test",
+    is_flag=True,
+    help="Forget which ports have checked the CRL. Use it once, after turning a check off.",
+)
+@click.option(
     "--key", type=click.Choice(get_args(KeyType)), default="p256", help="Key type (default: p256)."
 )
 @click.option(
@@ -225,7 +230,8 @@ def _deploy(
     status: ServiceStatus | None,
 ) -> ServiceStatus | None:
     """Have the node apply `config`, unless `status` shows that it just has, and remove names."""
-    if status is None or status.report.verdict not in {"served", "installed"}:
+    is_applied = status is not None and status.report.verdict in {"served", "installed"}
+    if config.reset_crl_test or not is_applied:
         status = service.wait(ctx, service.submit(config))
     if removed and service_names.drop(ctx, service, removed, status):
         status = service.wait(ctx, service.submit(config))
