@@ -2,7 +2,8 @@
 
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
 test runs in a daemon thread, and is repeated until the service passes it. A service that has
-never checked a CRL passes at once. One that has is also tested routinely.
+never checked a CRL passes at once. One that has is also tested routinely. To learn which kind it
+is, a service is tested whenever it starts to be served, and when the node starts.
 """
 
 import threading
@@ -32,6 +33,7 @@ class CRLVerifier:
         self._result: CRLTest | None = None
         self._versions = "", ""
         self._started_after = self._finished_after = self._routine_due_ms = 0
+        self._was_served_throughout = self._is_known = False
 
     @property
     def is_testing_reload(self) -> bool:
@@ -44,13 +46,19 @@ class CRLVerifier:
     def has_result(self) -> bool:
         return self._result is not None
 
-    def advance(self, find_primary: FindPrimary, store: CertificateStore) -> bool:
+    def advance(
+        self, find_primary: FindPrimary, store: CertificateStore, *, is_served: bool
+    ) -> bool:
         """Record a finished test or start one. Return whether the service needs a reload."""
         hooks = self._hooks
         is_due = hooks.is_crl_unverified or (
             hooks.crl_test.readers and boottime_ms() >= self._routine_due_ms
         )
-        if not (is_due or self.has_result) or (self._thread and self._thread.is_alive()):
+        if not is_served:
+            self._was_served_throughout = self._is_known = False
+        is_due = is_due or (is_served and not self._is_known)
+        is_running = self._thread is not None and self._thread.is_alive()
+        if not self.has_result and (is_running or not is_due):
             return False
         result, self._result = self._result, None
         tested, self._versions = self._versions, hooks.read_crl_versions()
@@ -64,7 +72,9 @@ class CRLVerifier:
                 result = replace(result, fault=hooks.crl_test.fault)  # the routine test decides
             self._routine_due_ms = boottime_ms() + ROUTINE_MS
             hooks.record_crl_test(result)
+            self._is_known = self._was_served_throughout
         elif (primary := find_primary()) and (live := store.load_live_certificate()):
+            self._was_served_throughout = is_served
             arguments = (primary, live.sans)
             self._thread = threading.Thread(target=self._test, args=arguments, daemon=True)
             self._thread.start()

@@ -244,11 +244,15 @@ class ServiceRenewer:
             self._attempt_renewal(issue)
         if now_ms >= self._trust.due_ms:
             self._deliver_trust_files()
+        record = self._deployer.describe_state()
         with contextlib.suppress(errors.MeshError, OSError):  # the other tasks report these
-            verify = self._crl_verifier.advance
-            if not self._trust.error and verify(self._node.find_primary, self._deployer.store):
+            if not self._trust.error and self._crl_verifier.advance(
+                self._node.find_primary,
+                self._deployer.store,
+                is_served=record is not None and record.state == "served",
+            ):
                 self._trust.due_ms = 0
-        return self._write_status()
+        return self._write_status(record)
 
     def _check_deployment(self) -> None:
         """Check the units, ports and copies, and deploy the live certificate again if needed."""
@@ -456,9 +460,8 @@ class ServiceRenewer:
     def _is_configured(self) -> bool:
         return self._config_file.exists()
 
-    def _write_status(self) -> bool:
+    def _write_status(self, record: logic.DeploymentRecord | None) -> bool:
         """Save the status if it has changed, and return whether the report has."""
-        record = self._deployer.describe_state()
         is_probing = record is not None and record.is_probing
         is_probing |= self._crl_verifier.is_testing_reload and not self._trust.error
         with contextlib.suppress(OSError):

@@ -118,7 +118,7 @@ def test_routine_test_excuses_an_older_crl_only_if_it_revokes_the_same(
     hooks.has_missed_revocations.return_value = has_missed
     monkeypatch.setattr(crl_check, "probe_service", probe_service := Mock())
     verifier = CRLVerifier(None, hooks, [PORT])
-    verifier.advance(Mock(), Mock())
+    verifier.advance(Mock(), Mock(), is_served=True)
     eventually(lambda: verifier.has_result)
     assert probe_service.call_args.kwargs == {"expects_newest": expected}
 
@@ -131,7 +131,21 @@ def test_reader_is_remembered_if_the_crl_changes_during_its_first_test(monkeypat
     outdated = logic.CRLTest("has an outdated CRL", ("new.lan:8443",))
     monkeypatch.setattr(crl_check, "probe_service", Mock(return_value=outdated))
     verifier = CRLVerifier(None, hooks, [PORT])
-    verifier.advance(Mock(), Mock())
+    verifier.advance(Mock(), Mock(), is_served=True)
     eventually(lambda: verifier.has_result)
-    assert not verifier.advance(Mock(), Mock())
+    assert not verifier.advance(Mock(), Mock(), is_served=True)
     hooks.record_crl_test.assert_called_once_with(logic.CRLTest("", outdated.readers))
+
+
+def test_service_is_tested_once_each_time_it_starts_to_be_served(monkeypatch):
+    hooks = Mock(crl_test=logic.CRLTest(), is_crl_unverified=False)
+    hooks.read_crl_versions.return_value = "new", "new"
+    monkeypatch.setattr(crl_check, "probe_service", Mock(return_value=logic.CRLTest()))
+    verifier, find_primary = CRLVerifier(None, hooks, [PORT]), Mock()
+    for is_served, tests in ((True, 1), (True, 1), (False, 1), (True, 2), (True, 2)):
+        verifier.advance(find_primary, Mock(), is_served=is_served)
+        assert find_primary.call_count == tests
+        if hooks.record_crl_test.call_count < tests:
+            eventually(lambda: verifier.has_result)
+            verifier.advance(find_primary, Mock(), is_served=is_served)
+        assert hooks.record_crl_test.call_count == tests

@@ -45,7 +45,7 @@ def print_result(
             f"the existing {TRUSTSTORE} is not managed; to change that, delete it and repeat this"
         )
     if config.reset_crl_test:
-        ctx.screen.print_note("a port that has stopped checking the CRL is no longer reported")
+        ctx.screen.print_note("forgot which ports checked the CRL; those that still do stay tested")
     if config.restart and config.crl_reload is None:
         ctx.screen.print_note(
             "a revocation does not restart it; if it checks client certificates, add --crl-reload"
