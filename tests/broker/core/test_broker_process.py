@@ -39,7 +39,7 @@ def make_console_broker_client(broker: InProcessBroker, instance: str = "console
 def test_broker_exits_with_status_zero_on_sigterm(home: Path) -> None:
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
-        assert console.ask(GetNode(), NodeView, timeout_ms=10_000).role == "primary"
+        assert console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS).role == "primary"
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0
 
@@ -48,7 +48,7 @@ def test_second_broker_names_lock_holder_and_exits_75(home: Path) -> None:
     """The first broker keeps its sockets and clients (covers fault 56)."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as first, make_console_broker_client(broker) as console:
-        console.ask(GetNode(), NodeView, timeout_ms=10_000)
+        console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
         second = spawn_broker(broker)
         _, stderr = second.communicate(timeout=20)
         assert second.returncode == 75
@@ -88,7 +88,7 @@ def test_request_is_applied_once_by_restarted_broker(home: Path) -> None:
     """
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as first, make_console_broker_client(broker) as console:
-        console.ask(GetNode(), NodeView, timeout_ms=10_000)
+        console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
         first.kill()
         first.wait()
         with run_broker_process(broker):
@@ -112,7 +112,7 @@ def test_key_derivation_does_not_block_other_requests(home: Path) -> None:
         make_console_broker_client(broker) as console,
         make_console_broker_client(broker, "other") as other,
     ):
-        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=10_000)
+        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=PATIENCE_MS)
         answered = BackgroundCall(
             lambda: console.ask(
                 UnlockAuthority(PASSPHRASE.encode(), "root"), CAInfoView, timeout_ms=30_000
@@ -130,11 +130,11 @@ def test_wrong_passphrase_is_rejected_and_sixth_attempt_is_throttled(home: Path)
     """The CA key stays locked after wrong passphrases and throttling (covers fault 51)."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker), make_console_broker_client(broker) as console:
-        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=10_000)
+        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=PATIENCE_MS)
         wrong = UnlockAuthority(b"not this one", "root")
         for _ in range(5):
             with pytest.raises(BadPassphraseError):
-                console.ask(wrong, CAInfoView, timeout_ms=10_000)
+                console.ask(wrong, CAInfoView, timeout_ms=PATIENCE_MS)
         with pytest.raises(ThrottledError):
             console.ask(wrong, CAInfoView)
         assert console.ask(GetNode(), NodeView).ca == "locked"
@@ -143,29 +143,29 @@ def test_wrong_passphrase_is_rejected_and_sixth_attempt_is_throttled(home: Path)
 def test_unlocked_ca_still_verifies_passphrase_and_throttles_per_operator(home: Path) -> None:
     broker = create_stopped_mesh(home)
     with run_broker_process(broker), make_console_broker_client(broker) as console:
-        assert console.ask(GetNode(), NodeView).ca == "unlocked"
+        assert console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS).ca == "unlocked"
         wrong = UnlockAuthority(b"not this one", "ann")
         for _ in range(5):
             with pytest.raises(BadPassphraseError):
-                console.ask(wrong, CAInfoView, timeout_ms=10_000)
+                console.ask(wrong, CAInfoView, timeout_ms=PATIENCE_MS)
         with pytest.raises(ThrottledError):
             console.ask(wrong, CAInfoView)
         right = UnlockAuthority(PASSPHRASE.encode(), "bob")
-        assert console.ask(right, CAInfoView, timeout_ms=10_000).state == "unlocked"
+        assert console.ask(right, CAInfoView, timeout_ms=PATIENCE_MS).state == "unlocked"
 
 
 def test_unlock_throttling_survives_graceful_restart(home: Path) -> None:
     broker = create_stopped_mesh(home)
     wrong = UnlockAuthority(b"not this one", "root")
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
-        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=10_000)
+        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=PATIENCE_MS)
         for _ in range(5):
             with pytest.raises(BadPassphraseError):
-                console.ask(wrong, CAInfoView, timeout_ms=10_000)
+                console.ask(wrong, CAInfoView, timeout_ms=PATIENCE_MS)
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0
     with run_broker_process(broker), make_console_broker_client(broker) as console:
-        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=10_000)
+        console.ask(LockAuthority("root"), CAInfoView, timeout_ms=PATIENCE_MS)
         with pytest.raises(ThrottledError):
             console.ask(wrong, CAInfoView)
 
@@ -177,7 +177,7 @@ def test_request_to_stopped_broker_process_times_out(home: Path) -> None:
     """
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
-        console.ask(GetNode(), NodeView, timeout_ms=10_000)
+        console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
         process.send_signal(signal.SIGSTOP)
         with pytest.raises(DeadlineError):
             console.ask(GetNode(), NodeView, timeout_ms=700)
