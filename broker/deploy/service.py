@@ -54,7 +54,7 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         container: See `Destination`. Without `root_command`, `restart` is set.
         engine: See `Destination`.
         names_only: This request only asks for names, and disturbs nothing until it has them.
-        reset_crl_test: This request forgets which ports have checked the CRL.
+        reset_crl_test: The sites, as PORT or NAME:PORT, that this request excuses from that test.
     """
 
     label: Host
@@ -84,13 +84,13 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
     container: Text = ""
     engine: Text = ""
     names_only: bool = False
-    reset_crl_test: bool = False
+    reset_crl_test: tuple[Text, ...] = ()
 
     @property
     def options(self) -> Self:
         """The lasting part of the configuration, without the request."""
         return msgspec.structs.replace(
-            self, request_id="", names=(), renew=False, names_only=False, reset_crl_test=False
+            self, request_id="", names=(), renew=False, names_only=False, reset_crl_test=()
         )
 
     @property

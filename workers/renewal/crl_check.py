@@ -27,6 +27,7 @@ from typing import Final
 
 import msgspec
 from cryptography import x509
+from msgspec.structs import replace
 
 from broker.clock import boottime_ms
 from broker.errors import MeshError, NotAMemberError
@@ -156,7 +157,7 @@ def probe_service(
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
             return None
-        readers, passed, unchecked = set(last.readers), set(), {}
+        readers, passed, unchecked, excused = set(last.readers), set(), {}, {}
         for name, address, is_main in _iter_client_paths(targets, sans):
             parsed = parse_tls_probe_target(address)
             path, place = f"{name}:{parsed.port}", f"{name} at {address}" if name else address
@@ -164,28 +165,33 @@ def probe_service(
                 parsed, name or parsed.host, pairs, HEAD_LENGTH
             )
             is_reader = path in readers
+            is_excused = last.is_excused(path) and not is_reader
             faults = {"open", "error", "shut"} if is_reader else set()  # other names may be public
-            faults |= {"none"} if readers else set()
+            faults |= {"none"} if readers and not is_excused else set()
             faults |= {"old"} if expects_newest else set()
             deadline_ms = boottime_ms() + RELOAD_MS
             while (state := logic.infer_crl_after_reload(connect, is_reader=is_reader)) in faults:
                 if boottime_ms() >= deadline_ms:
                     known = tuple(sorted(readers | {path} if is_main else readers))
-                    return logic.CRLTest(f"{place} {FAULTS[state]}", known, last.public_ports)
+                    return replace(last, fault=f"{place} {FAULTS[state]}", readers=known)
                 select.poll().poll(RETRY_MS)
             if not is_main:
                 continue
             if state in {"newest", "old", "checked"}:
                 passed.add(parsed.port)
                 readers = readers - {path} if state == "checked" else readers | {path}
+            elif is_excused:
+                excused[path] = f"{place} "
             elif state != "silent":
                 unchecked[parsed.port] = f"{place} {FAULTS[state]}"
             elif last.fault:
                 return None
     if readers and not passed:
         moved = (text for port, text in unchecked.items() if port not in last.public_ports)
-        return msgspec.structs.replace(last, fault=next(moved, last.fault))
-    return logic.CRLTest("", tuple(sorted(readers)), tuple(sorted(unchecked.keys() - passed)))
+        kept = "" if last.fault.startswith(tuple(excused.values())) else last.fault
+        return replace(last, fault=next(moved, kept))
+    public_ports = tuple(sorted(unchecked.keys() - passed))
+    return logic.CRLTest("", tuple(sorted(readers)), public_ports, tuple(sorted(excused)))
 
 
 def _iter_client_paths(

@@ -407,12 +407,22 @@ class CRLTest(msgspec.Struct, frozen=True):
     """How a service failed the CRL test, or "", and what the earlier tests have shown.
 
     `readers` are the `name:port` pairs known to check a CRL. `public_ports` checked none while the
-    service was healthy.
+    service was healthy. `excused` are the pairs, or whole ports, whose check the operator has
+    turned off.
     """
 
     fault: str = ""
     readers: tuple[str, ...] = ()
     public_ports: tuple[int, ...] = ()
+    excused: tuple[str, ...] = ()
+
+    def is_excused(self, path: str) -> bool:
+        return path in self.excused or path.rpartition(":")[2] in self.excused
+
+    def excuse(self, sites: tuple[str, ...]) -> "CRLTest":
+        test = msgspec.structs.replace(self, excused=tuple(sorted({*self.excused, *sites})))
+        readers = tuple(path for path in self.readers if not test.is_excused(path))
+        return msgspec.structs.replace(test, readers=readers)
 
 
 def infer_crl_after_reload(

@@ -119,8 +119,7 @@ class ServiceHooks(HookSet):
 
     def begin_cert_add(self) -> None:
         """Let the next deployment do what only `cert add` may, even after a long approval."""
-        if self._config.reset_crl_test:
-            self.crl_test = replace(self.crl_test, readers=())
+        self.crl_test = self.crl_test.excuse(self._config.reset_crl_test)
         self._update_load_record(is_adding=True, crl_test=self.crl_test)
 
     def find_pending_ca_or_crl_change_event(self) -> str:

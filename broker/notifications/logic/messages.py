@@ -48,7 +48,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         "hook.failed": AlertText(
             severity="warning",
             summary="{host} rolled back its renewal because a hook or probe failed",
-            many="{count} hosts rolled back a renewal because a hook or probe failed",
+            many="{count} deployments have a failed hook or probe",
             impact="Services keep the previous certificate until it expires, and may admit revoked "
             "clients.",
             hint="on {host}: certmesh hook log",

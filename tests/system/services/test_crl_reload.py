@@ -202,5 +202,5 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
         with pytest.raises(subprocess.CalledProcessError):
             add("--no-crl-reload", *options)
         assert read_state() == "failed"
-        add("--reset-crl-test", *options)
+        add("--reset-crl-test", str(node.port), *options)
         assert read_state() == "served"

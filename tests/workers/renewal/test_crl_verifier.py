@@ -149,3 +149,32 @@ def test_service_is_tested_once_each_time_it_starts_to_be_served(monkeypatch):
             eventually(lambda: verifier.has_result)
             verifier.advance(find_primary, Mock(), is_served=is_served)
         assert hooks.record_crl_test.call_count == tests
+
+
+@pytest.mark.parametrize("order", [("a.lan", "b.lan"), ("b.lan", "a.lan")])
+@pytest.mark.parametrize(
+    ("site", "a", "b", "failing"),
+    [
+        ("a.lan:8443", "open", "none", "b.lan"),
+        ("a.lan:8443", "open", "open", "b.lan"),
+        ("a.lan:8443", "none", "newest", ""),
+        ("8443", "open", "none", ""),
+        ("443", "open", "newest", "a.lan"),
+    ],
+)
+def test_reset_excuses_only_the_named_site(monkeypatch, *, order, site, a, b, failing):
+    states = dict.fromkeys(order) | {"a.lan": a, "b.lan": b}
+    failed = probe(monkeypatch, logic.CRLTest("", ("a.lan:8443", "b.lan:8443")), states)
+    result = probe(monkeypatch, failed.excuse((site,)), states)
+    assert result.fault.partition(" ")[0] == failing
+    assert probe(monkeypatch, result, states) == result
+
+
+@pytest.mark.parametrize("reader", ["new.lan:8443", "old.lan:8443", "new.lan:443"])
+@pytest.mark.parametrize("state", ["open", "none"])
+def test_excuse_lasts_until_the_site_checks_the_crl_again(monkeypatch, reader, state):
+    last = probe(monkeypatch, logic.CRLTest("", (reader,)), {"new.lan": state})
+    last = last.excuse(("new.lan:8443",))
+    for now, fails in ((state, False), ("silent", False), ("newest", False), (state, True)):
+        last = probe(monkeypatch, last, {"new.lan": now})
+        assert bool(last.fault) == fails

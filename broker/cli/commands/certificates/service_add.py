@@ -40,6 +40,7 @@ from broker.wire.problems import ProblemCode
 WAIT_MS_MAX = 300_000
 UNITS_MAX = 8
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
+_SITE = re.compile(r"([A-Za-z0-9_.-]{1,253}:)?[1-9][0-9]{0,4}")
 _RELOADS = ("command", "root_command", "unit", "container")
 _REQUIRED_WITH = (
     ("owner", "--user", ("place",), "--to DIR"),
@@ -122,8 +123,9 @@ _REQUIRED_WITH = (
 )
 @click.option(
     "--reset-crl-test",
-    is_flag=True,
-    help="Forget which ports have checked the CRL. Use it once, after turning a check off.",
+    multiple=True,
+    metavar="[NAME:]PORT",
+    help="Accept that this site has stopped checking the CRL. Needed only once. Repeatable.",
 )
 @click.option(
     "--key", type=click.Choice(get_args(KeyType)), default="p256", help="Key type (default: p256)."
@@ -303,6 +305,7 @@ def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
     if options["place"]:
         options["place"] = os.path.abspath(expand_user_path(options["place"]))  # noqa: PTH100 (do not resolve symlinks)
     options["names"] = tuple(map(_normalize_name, options["names"]))
+    options["reset_crl_test"] = tuple(map(_normalize_site, options["reset_crl_test"]))
     if any(len(word) > TEXT_LENGTH_MAX for word in options["command"] + options["root_command"]):
         raise click.UsageError(
             f"an argument of COMMAND has more than {TEXT_LENGTH_MAX} characters; put it in a script"
@@ -315,6 +318,14 @@ def _normalize_name(name: str) -> str:
         return str(ip_address(name))
     except ValueError:
         return normalize_dns_name(name)
+
+
+def _normalize_site(site: str) -> str:
+    if not _SITE.fullmatch(site):
+        raise click.UsageError(
+            f"--reset-crl-test takes a port, or a name and a port (wiki.lan:8443), not {site!r}"
+        )
+    return site.lower()
 
 
 def _update_polkit_rule(

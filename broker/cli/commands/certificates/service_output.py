@@ -44,8 +44,9 @@ def print_result(
         ctx.screen.print_note(
             f"the existing {TRUSTSTORE} is not managed; to change that, delete it and repeat this"
         )
-    if config.reset_crl_test:
-        ctx.screen.print_note("forgot which ports checked the CRL; those that still do stay tested")
+    for site in config.reset_crl_test:
+        what = site if ":" in site else f"every name on port {site}"
+        ctx.screen.print_note(f"{what} may now admit revoked clients without a warning")
     if config.restart and config.crl_reload is None:
         ctx.screen.print_note(
             "a revocation does not restart it; if it checks client certificates, add --crl-reload"
