@@ -165,23 +165,20 @@ def probe_service(
                 parsed, name or parsed.host, pairs, HEAD_LENGTH
             )
             is_reader = path in readers
-            is_excused = last.is_excused(path) and not is_reader
-            faults = {"open", "error", "shut"} if is_reader else set()  # other names may be public
-            faults |= {"none"} if readers and not is_excused else set()
+            faults = replace(last, readers=tuple(readers)).list_faulty_states(path)
             faults |= {"old"} if expects_newest else set()
-            deadline_ms = boottime_ms() + RELOAD_MS
-            while (state := logic.infer_crl_after_reload(connect, is_reader=is_reader)) in faults:
-                if boottime_ms() >= deadline_ms:
-                    known = tuple(sorted(readers | {path} if is_main else readers))
-                    return replace(last, fault=f"{place} {FAULTS[state]}", readers=known)
-                select.poll().poll(RETRY_MS)
+            if (state := _wait_for_reload(connect, faults, is_reader=is_reader)) in faults:
+                known = tuple(sorted(readers | {path} if is_main else readers))
+                return replace(last, fault=f"{place} {FAULTS[state]}", readers=known)
             if not is_main:
                 continue
             if state in {"newest", "old", "checked"}:
                 passed.add(parsed.port)
                 readers = readers - {path} if state == "checked" else readers | {path}
-            elif is_excused:
+            elif last.is_excused(path) and not is_reader:
                 excused[path] = f"{place} "
+                if state == "open":
+                    last = replace(last, made_public=last.made_public | {path})
             elif state != "silent":
                 unchecked[parsed.port] = f"{place} {FAULTS[state]}"
             elif last.fault:
@@ -191,7 +188,22 @@ def probe_service(
         kept = "" if last.fault.startswith(tuple(excused.values())) else last.fault
         return replace(last, fault=next(moved, kept))
     public_ports = tuple(sorted(unchecked.keys() - passed))
-    return logic.CRLTest("", tuple(sorted(readers)), public_ports, tuple(sorted(excused)))
+    made_public = last.made_public.intersection(excused)
+    return logic.CRLTest(
+        "", tuple(sorted(readers)), public_ports, tuple(sorted(excused)), made_public
+    )
+
+
+def _wait_for_reload(
+    connect: Callable[[str], logic.ServiceResponse], faults: set[str], *, is_reader: bool
+) -> str:
+    """Return a site's state, once it is not among `faults` or a reload has had time to finish."""
+    deadline_ms = boottime_ms() + RELOAD_MS
+    while True:
+        state = logic.infer_crl_after_reload(connect, is_reader=is_reader)
+        if state not in faults or boottime_ms() >= deadline_ms:
+            return state
+        select.poll().poll(RETRY_MS)
 
 
 def _iter_client_paths(

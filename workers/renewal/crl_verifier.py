@@ -51,9 +51,8 @@ class CRLVerifier:
     ) -> bool:
         """Record a finished test or start one. Return whether the service needs a reload."""
         hooks = self._hooks
-        is_due = hooks.is_crl_unverified or (
-            hooks.crl_test.readers and boottime_ms() >= self._routine_due_ms
-        )
+        is_watched = hooks.crl_test.readers or hooks.crl_test.excused
+        is_due = hooks.is_crl_unverified or (is_watched and boottime_ms() >= self._routine_due_ms)
         if not is_served:
             self._was_served_throughout = self._is_known = False
         is_due = is_due or (is_served and not self._is_known)

@@ -408,21 +408,34 @@ class CRLTest(msgspec.Struct, frozen=True):
 
     `readers` are the `name:port` pairs known to check a CRL. `public_ports` checked none while the
     service was healthy. `excused` are the pairs, or whole ports, whose check the operator has
-    turned off.
+    turned off. Those in `made_public` were then seen to admit any client, and are excused only
+    for that.
     """
 
     fault: str = ""
     readers: tuple[str, ...] = ()
     public_ports: tuple[int, ...] = ()
     excused: tuple[str, ...] = ()
+    made_public: frozenset[str] = frozenset()
 
     def is_excused(self, path: str) -> bool:
         return path in self.excused or path.rpartition(":")[2] in self.excused
 
     def excuse(self, sites: tuple[str, ...]) -> "CRLTest":
-        test = msgspec.structs.replace(self, excused=tuple(sorted({*self.excused, *sites})))
-        readers = tuple(path for path in self.readers if not test.is_excused(path))
-        return msgspec.structs.replace(test, readers=readers)
+        is_named = CRLTest(excused=sites).is_excused
+        return msgspec.structs.replace(
+            self,
+            readers=tuple(path for path in self.readers if not is_named(path)),
+            excused=tuple(sorted({*self.excused, *sites})),
+            made_public=frozenset(path for path in self.made_public if not is_named(path)),
+        )
+
+    def list_faulty_states(self, path: str) -> set[str]:
+        """Return the states, apart from an outdated CRL, in which a site fails the test."""
+        if path in self.readers:
+            return {"none", "open", "error", "shut"}
+        must_check = path in self.made_public or (self.readers and not self.is_excused(path))
+        return {"none"} if must_check else set()  # it may be public
 
 
 def infer_crl_after_reload(

@@ -178,3 +178,13 @@ def test_excuse_lasts_until_the_site_checks_the_crl_again(monkeypatch, reader, s
     for now, fails in ((state, False), ("silent", False), ("newest", False), (state, True)):
         last = probe(monkeypatch, last, {"new.lan": now})
         assert bool(last.fault) == fails
+
+
+@pytest.mark.parametrize("site", ["a.lan:8443", "8443"])
+@pytest.mark.parametrize("other", ["newest", "open"])
+def test_site_that_was_made_public_must_check_the_crl_when_private_again(monkeypatch, site, other):
+    last = logic.CRLTest(PORT, ("a.lan:8443",)).excuse((site,))
+    for state, fails in (("open", False), ("silent", False), ("none", True)):
+        last = probe(monkeypatch, last.excuse(()), {"a.lan": state, "b.lan": other})
+        assert bool(last.fault) == fails
+    assert not probe(monkeypatch, last.excuse((site,)), {"a.lan": "none", "b.lan": other}).fault

@@ -46,7 +46,9 @@ def print_result(
         )
     for site in config.reset_crl_test:
         what = site if ":" in site else f"every name on port {site}"
-        ctx.screen.print_note(f"{what} may now admit revoked clients without a warning")
+        ctx.screen.print_note(
+            f"{what} may admit revoked clients without a warning, if its check is already off"
+        )
     if config.restart and config.crl_reload is None:
         ctx.screen.print_note(
             "a revocation does not restart it; if it checks client certificates, add --crl-reload"
