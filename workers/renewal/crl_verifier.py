@@ -3,7 +3,7 @@
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
 test runs in a daemon thread, and is repeated until the service passes it. A service that has
 never checked a CRL passes at once. One that has is also tested routinely. To learn which kind it
-is, a service is tested whenever it starts to be served, and when the node starts.
+is, a service is tested whenever it starts to be served.
 """
 
 import threading
@@ -33,7 +33,7 @@ class CRLVerifier:
         self._result: CRLTest | None = None
         self._versions = "", ""
         self._started_after = self._finished_after = self._routine_due_ms = 0
-        self._was_served_throughout = self._is_known = False
+        self._was_served_throughout, self._is_known = False, hooks.was_tested_while_served
 
     @property
     def is_testing_reload(self) -> bool:
@@ -54,7 +54,8 @@ class CRLVerifier:
         is_watched = hooks.crl_test.readers or hooks.crl_test.excused
         is_due = hooks.is_crl_unverified or (is_watched and boottime_ms() >= self._routine_due_ms)
         if not is_served:
-            self._was_served_throughout = self._is_known = False
+            self._was_served_throughout = False
+            self._update_is_known()
         is_due = is_due or (is_served and not self._is_known)
         is_running = self._thread is not None and self._thread.is_alive()
         if not self.has_result and (is_running or not is_due):
@@ -71,13 +72,18 @@ class CRLVerifier:
                 result = replace(result, fault=hooks.crl_test.fault)  # the routine test decides
             self._routine_due_ms = boottime_ms() + ROUTINE_MS
             hooks.record_crl_test(result)
-            self._is_known = self._was_served_throughout
+            self._update_is_known()
         elif (primary := find_primary()) and (live := store.load_live_certificate()):
             self._was_served_throughout = is_served
             arguments = (primary, live.sans)
             self._thread = threading.Thread(target=self._test, args=arguments, daemon=True)
             self._thread.start()
         return False
+
+    def _update_is_known(self) -> None:
+        if self._is_known != self._was_served_throughout:
+            self._is_known = self._was_served_throughout
+            self._hooks.record_tested_while_served(value=self._is_known)
 
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
         from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)

@@ -49,7 +49,8 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `keeps_trust_files` means that its last run left the CA and CRL files as they were.
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
     `crl_digest` identifies the CRL of the last reload. `is_crl_unverified` means that no test has
-    shown its revocations to hold, and `crl_test` is the last result.
+    shown its revocations to hold, and `crl_test` is the last result. `was_tested_while_served`
+    means that the service has been served ever since a test began.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -63,6 +64,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     crl_digest: str = ""
     is_crl_unverified: bool = False
     crl_test: CRLTest = CRLTest()
+    was_tested_while_served: bool = False
 
 
 class SharedReloads:
@@ -114,6 +116,7 @@ class ServiceHooks(HookSet):
         record = self._read_load_record()
         self._edits_copies = record.edits_copies
         self.is_crl_unverified, self.crl_test = record.is_crl_unverified, record.crl_test
+        self.was_tested_while_served = record.was_tested_while_served
         self._copied_ahead: list[str] = []
         self.reload_count = 0
 
@@ -153,6 +156,9 @@ class ServiceHooks(HookSet):
     def record_crl_test(self, result: CRLTest) -> None:
         self.is_crl_unverified, self.crl_test = bool(result.fault), result
         self._update_load_record(is_crl_unverified=self.is_crl_unverified, crl_test=result)
+
+    def record_tested_while_served(self, *, value: bool) -> None:
+        self._update_load_record(was_tested_while_served=value)
 
     def request_crl_reload(self) -> bool:
         """Make a reload due and return True, unless it would take a restart or is forbidden."""

@@ -138,7 +138,7 @@ def test_reader_is_remembered_if_the_crl_changes_during_its_first_test(monkeypat
 
 
 def test_service_is_tested_once_each_time_it_starts_to_be_served(monkeypatch):
-    hooks = Mock(crl_test=logic.CRLTest(), is_crl_unverified=False)
+    hooks = Mock(crl_test=logic.CRLTest(), is_crl_unverified=False, was_tested_while_served=False)
     hooks.read_crl_versions.return_value = "new", "new"
     monkeypatch.setattr(crl_check, "probe_service", Mock(return_value=logic.CRLTest()))
     verifier, find_primary = CRLVerifier(None, hooks, [PORT]), Mock()
@@ -149,6 +149,10 @@ def test_service_is_tested_once_each_time_it_starts_to_be_served(monkeypatch):
             eventually(lambda: verifier.has_result)
             verifier.advance(find_primary, Mock(), is_served=is_served)
         assert hooks.record_crl_test.call_count == tests
+        hooks.record_tested_while_served.assert_called_with(value=is_served)
+    hooks.was_tested_while_served = True  # as after a restart of the node
+    CRLVerifier(None, hooks, [PORT]).advance(find_primary, Mock(), is_served=True)
+    assert find_primary.call_count == 2
 
 
 @pytest.mark.parametrize("order", [("a.lan", "b.lan"), ("b.lan", "a.lan")])
