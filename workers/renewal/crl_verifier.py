@@ -60,7 +60,7 @@ class CRLVerifier:
         is_running = self._thread is not None and self._thread.is_alive()
         if not self.has_result and (is_running or not is_due):
             return False
-        result, self._result = self._result, None
+        result, self._result, self._thread = self._result, None, None  # it may still be exiting
         tested, self._versions = self._versions, hooks.read_crl_versions()
         self._finished_after, self._started_after = self._started_after, hooks.reload_count
         if result and (tested, self._finished_after) == (self._versions, hooks.reload_count):
