@@ -291,6 +291,8 @@ def test_member_renews_while_the_trust_page_has_no_free_connection(hosts: FakeHo
         """Send a request on each connection so that none times out. Raise if one was closed."""
         for visitor in visitors:
             visitor.request("HEAD", "/root.crt")
+        # On a busy machine, one round trip after another can outlast the idle timeout.
+        for visitor in visitors:
             with visitor.getresponse() as response:
                 assert (response.status, response.will_close) == (200, False)
 
