@@ -20,6 +20,7 @@ TARGETS_MAX = 8
 """Limit on the targets of one guest or service."""
 
 LOCAL_HOST: Final = "127.0.0.1"
+WILDCARD_LABEL: Final = "certmesh-probe"
 TARGET_FORMS: Final = "PORT, HOST[:PORT] or SCHEME://HOST[:PORT]"
 
 _URL_SCHEMES: Final[dict[str, tuple[Scheme, int]]] = {
@@ -92,6 +93,15 @@ def choose_server_name(target: str, names: Sequence[str], below: Sequence[str] =
     is_covered = host in names or wildcard in names or any(host.endswith(f".{d}") for d in below)
     candidates = (host, *names) if is_covered else names
     return next(filter(is_dns_name, candidates), "")
+
+
+def list_server_names(target: str, sans: Sequence[str]) -> list[str]:
+    """Return the SNI names to send. A target that is one of the names stands only for itself."""
+    first = choose_server_name(target, sans)
+    if first == parse_tls_probe_target(target).host.lower():
+        return [first]
+    names = (first, *(san.replace("*", WILDCARD_LABEL) for san in sans))
+    return list(dict.fromkeys(filter(is_dns_name, names))) or [""]
 
 
 def normalize_probe_target(

@@ -25,9 +25,13 @@ from msgspec.structs import replace
 from broker.clock import boottime_ms
 from broker.host import addresses, listeners
 from broker.runtime.files import replace_file_without_fsync
-from broker.settings.probe_target import LOCAL_HOST, choose_server_name, parse_tls_probe_target
+from broker.settings.probe_target import (
+    LOCAL_HOST,
+    WILDCARD_LABEL,
+    list_server_names,
+    parse_tls_probe_target,
+)
 from broker.units import Millis
-from broker.wire.hostname import is_dns_name
 from workers.renewal.logic import ProbeResult, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.probe_policy import CHECK_INTERVAL_MS
@@ -39,7 +43,6 @@ SHARED_PORT_SAMPLES = 20
 LAN_ADDRESSES_MAX = 4
 UNKNOWN_NAME_ALERTS = ("UNRECOGNIZED_NAME", "ALERT_INTERNAL_ERROR")
 """How a server without a default site refuses a name. Caddy sends the second."""
-WILDCARD_LABEL = "certmesh-probe"
 WILDCARDS_FILE = "wildcards-served"
 """Lists each target and invented name at which the service's certificate has been seen."""
 
@@ -72,7 +75,9 @@ class ClientPaths:
             and self._are_next_paths_unchanged(serial)
         ):
             return last
-        probe_all = functools.partial(self._probe_all, serial, list_names(self._target, sans))
+        probe_all = functools.partial(
+            self._probe_all, serial, list_server_names(self._target, sans)
+        )
         self._verdict = self._prober.poll(probe_all, deadline_ms) if deadline_ms else probe_all()
         return self._verdict
 
@@ -163,15 +168,6 @@ class ClientPaths:
                 wrong = other if first.served else first
                 return replace(wrong, description=text, rollback_helps=False, is_partial=True)
         return first
-
-
-def list_names(target: str, sans: Sequence[str]) -> list[str]:
-    """Return the SNI names to send. A target that is one of the names stands only for itself."""
-    first = choose_server_name(target, sans)
-    if first == parse_tls_probe_target(target).host.lower():
-        return [first]
-    names = (first, *(san.replace("*", WILDCARD_LABEL) for san in sans))
-    return list(dict.fromkeys(filter(is_dns_name, names))) or [""]
 
 
 def list_lan_targets(target: str) -> set[str]:

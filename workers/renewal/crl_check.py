@@ -36,7 +36,12 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths
 from broker.settings.advertised_addresses import split_host_and_port
-from broker.settings.probe_target import LOCAL_HOST, TLSProbeTarget, parse_tls_probe_target
+from broker.settings.probe_target import (
+    LOCAL_HOST,
+    TLSProbeTarget,
+    list_server_names,
+    parse_tls_probe_target,
+)
 from broker.settings.sections import Settings
 from broker.settings.validation import is_loopback
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
@@ -45,7 +50,7 @@ from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
 from broker.wire.revocation_checks import SITES_MAX, ReportSites
 from workers.renewal import logic
-from workers.renewal.client_paths import list_lan_targets, list_names
+from workers.renewal.client_paths import list_lan_targets
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
@@ -214,7 +219,7 @@ def _iter_client_paths(
         main = parse_tls_probe_target(target)
         is_on_lan = main.host == LOCAL_HOST and not main.is_loopback_only
         addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
-        for name, address in product(list_names(target, sans), addresses):
+        for name, address in product(list_server_names(target, sans), addresses):
             yield name, address, address == target
 
 

@@ -201,6 +201,8 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
         eventually(lambda: read_state() == "failed", 120)
         with pytest.raises(subprocess.CalledProcessError):
             add("--no-crl-reload", *options)
+        with pytest.raises(subprocess.CalledProcessError, match="status 2"):
+            add("--reset-crl-test", str(node.port + 1), *options)
         assert read_state() == "failed"
         add("--reset-crl-test", str(node.port), *options)
         assert read_state() == "served"

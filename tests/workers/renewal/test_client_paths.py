@@ -7,6 +7,7 @@ import pytest
 
 from broker.cli.node.certificates import read_last_deployment_result, read_leaf_summary
 from broker.host import listeners
+from broker.settings.probe_target import list_server_names
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import (
     DAY_S,
@@ -134,5 +135,5 @@ def test_port_on_loopback_alone_is_served_with_a_remark(server):
 
 def test_target_with_a_covered_name_is_asked_only_for_that_name():
     name = "git.apps.home.internal"
-    assert client_paths.list_names(f"tcp://{name}:443", NAMES) == [name]
-    assert client_paths.list_names(LOCAL, ("192.0.2.7",)) == [""]
+    assert list_server_names(f"tcp://{name}:443", NAMES) == [name]
+    assert list_server_names(LOCAL, ("192.0.2.7",)) == [""]

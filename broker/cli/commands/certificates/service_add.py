@@ -40,7 +40,6 @@ from broker.wire.problems import ProblemCode
 WAIT_MS_MAX = 300_000
 UNITS_MAX = 8
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
-_SITE = re.compile(r"([A-Za-z0-9_.-]{1,253}:)?[1-9][0-9]{0,4}")
 _RELOADS = ("command", "root_command", "unit", "container")
 _REQUIRED_WITH = (
     ("owner", "--user", ("place",), "--to DIR"),
@@ -165,15 +164,14 @@ def add(
     """
     container = _complete_options(ctx, options, preset)
     config = _build_config(options)
-    removed = tuple(map(_normalize_name, removed))
-    if both := set(removed) & set(config.names):
-        raise click.UsageError(f"{min(both)} is in both --name and --remove-name")
+    removed = _normalize_removed_names(removed, config)
     api = ctx.create_api_client()
     service = service_certs.ServiceFiles.open(ctx, api, config.label)
     service_names.clear_withdrawn(ctx, service, config.place)
     previous, before = service.read_config(), service.read_leaf()
     service_changes.require_still_deployed(config, previous, before, removed)
     config = service_changes.keep_probes(config, previous)
+    service_changes.require_known_sites(config, previous, before)
     service_changes.confirm_omissions(ctx, config, previous if previous and before else config)
     config, steps = destination.plan(ctx, config, previous)
     if config.place:
@@ -305,7 +303,7 @@ def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
     if options["place"]:
         options["place"] = os.path.abspath(expand_user_path(options["place"]))  # noqa: PTH100 (do not resolve symlinks)
     options["names"] = tuple(map(_normalize_name, options["names"]))
-    options["reset_crl_test"] = tuple(map(_normalize_site, options["reset_crl_test"]))
+    options["reset_crl_test"] = tuple(map(str.lower, options["reset_crl_test"]))
     if any(len(word) > TEXT_LENGTH_MAX for word in options["command"] + options["root_command"]):
         raise click.UsageError(
             f"an argument of COMMAND has more than {TEXT_LENGTH_MAX} characters; put it in a script"
@@ -320,12 +318,13 @@ def _normalize_name(name: str) -> str:
         return normalize_dns_name(name)
 
 
-def _normalize_site(site: str) -> str:
-    if not _SITE.fullmatch(site):
-        raise click.UsageError(
-            f"--reset-crl-test takes a port, or a name and a port (wiki.lan:8443), not {site!r}"
-        )
-    return site.lower()
+def _normalize_removed_names(
+    names: tuple[str, ...], config: ServiceCertificateConfig
+) -> tuple[str, ...]:
+    names = tuple(map(_normalize_name, names))
+    if both := set(names) & set(config.names):
+        raise click.UsageError(f"{min(both)} is in both --name and --remove-name")
+    return names
 
 
 def _update_polkit_rule(

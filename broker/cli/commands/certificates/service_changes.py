@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
+from broker.settings.probe_target import list_server_names, parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 
 
@@ -34,6 +35,29 @@ def require_still_deployed(
         raise click.UsageError(
             f"with these options, the new certificate would not reach {config.label}; also give "
             "those that you added it with, such as --for, or --to and --reload"
+        )
+
+
+def require_known_sites(
+    config: ServiceCertificateConfig,
+    previous: ServiceCertificateConfig | None,
+    leaf: LeafSummary | None,
+) -> None:
+    """Raise a usage error if --reset-crl-test names a site that is not probed."""
+    if not config.reset_crl_test:
+        return
+    names = (*config.names, *(leaf.names if leaf else ()))
+    sites: set[str] = set()
+    for target in (*config.probes, *(previous.probes if previous else ())):
+        port = parse_tls_probe_target(target).port
+        sites |= {
+            str(port),
+            *(f"{name}:{port}" for name in list_server_names(target, names) if name),
+        }
+    if unknown := set(config.reset_crl_test) - sites:
+        advice = f"choose from {', '.join(sorted(sites))}" if sites else "it has no --probe"
+        raise click.UsageError(
+            f"--reset-crl-test: {config.label} has no site {min(unknown)!r}; {advice}"
         )
 
 

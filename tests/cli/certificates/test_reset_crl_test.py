@@ -1,0 +1,24 @@
+"""The sites that `cert add --reset-crl-test` accepts."""
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import click
+import pytest
+
+from broker.cli.commands.certificates.service_changes import require_known_sites
+from broker.deploy.service import ServiceCertificateConfig
+
+KNOWN = ("443", "8443", "wiki.lan:443", "new.lan:443", "certmesh-probe.apps.lan:8443")
+UNKNOWN = ("444", "wki.lan:443", "wiki.lan", "wiki.lan:444", "*.apps.lan:443", ":443", "")
+
+
+@pytest.mark.parametrize("site", KNOWN + UNKNOWN)
+def test_only_a_probed_site_can_be_reset(site):
+    previous = ServiceCertificateConfig("web", probes=("tcp://127.0.0.1:8443",))
+    config = ServiceCertificateConfig(
+        "web", names=("new.lan",), probes=("tcp://127.0.0.1:443",), reset_crl_test=(site,)
+    )
+    refusal = pytest.raises(click.UsageError, match=r"choose from 443, .*wiki\.lan:443")
+    with refusal if site in UNKNOWN else nullcontext():
+        require_known_sites(config, previous, SimpleNamespace(names=("wiki.lan", "*.apps.lan")))
