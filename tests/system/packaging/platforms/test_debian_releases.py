@@ -103,6 +103,9 @@ def test_package_replaces_a_running_release_and_survives_a_release_upgrade(tmp_p
         install_certmesh(host)
         hosts.check_site_and_login(host)
         assert not host.path_exists("/usr/lib/certmesh/lib/python3.11")
+        # The restart leaves out one-time work, so the site's first CRL test must come before it.
+        is_tested = ("grep", "-rqE", 'was_tested_while_served": ?true', "/var/lib/certmesh/certs")
+        eventually(lambda: host.run(*is_tested).returncode == 0, hosts.WAIT_S)
         new_kb = measure_idle_memory_kb(host)
         sys.stdout.write(f"idle primary: {old_kb} kB with 0.3.0, {new_kb} kB now\n")
         assert new_kb <= 0.8 * old_kb
