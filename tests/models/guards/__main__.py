@@ -10,13 +10,15 @@ import tempfile
 from pathlib import Path
 from py_compile import PycInvalidationMode
 
+from tests.support.polling import TIME_SCALE
 from tests.support.safety_rule_mutations import ROOT, SafetyRuleMutation, load_safety_rule_mutations
 
 COPIED = ("broker", "workers", "tests", "contrib", "docs", "pyproject.toml", "supervisord.conf")
 CHECKED_HASH = PycInvalidationMode.CHECKED_HASH
 TESTS_FAILED = 1
 """The pytest exit status for failed tests, as opposed to usage or collection errors."""
-TEST_S_MAX, ALL_S_MAX = 300, 1200
+RUN_S_MAX = 1200 * TIME_SCALE
+"""Longer than pytest's own timeout, which is what fails a test that hangs without its rule."""
 
 
 def main() -> int:
@@ -32,7 +34,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="cmg-") as directory:
         copy = _copy_source_tree(Path(directory))
         tests = sorted({guard.test for guard in chosen})
-        if (status := _run_pytest(copy, *tests, within_s=ALL_S_MAX)) != 0:
+        if (status := _run_pytest(copy, *tests)) != 0:
             sys.stdout.write(
                 f"the tests fail even with all rules in place (pytest exit status {status})\n"
             )
@@ -71,17 +73,17 @@ def _check_test_fails_without_rule(copy: Path, guard: SafetyRuleMutation) -> boo
     return has_failed
 
 
-def _run_pytest(copy: Path, *tests: str, within_s: int = TEST_S_MAX) -> int:
+def _run_pytest(copy: Path, *tests: str) -> int:
     """Run tests in the copied tree and return pytest's exit status.
 
     Raises:
-        subprocess.TimeoutExpired: The tests took longer than `within_s`.
+        subprocess.TimeoutExpired: The tests took longer than `RUN_S_MAX`.
     """
     command = [sys.executable, "-m", "pytest", "-x", "-q", "-p", "no:cacheprovider", *tests]
     # Python would reuse stale bytecode if a patched file had the same size and mtime.
     environment = {**os.environ, "PYTHONPATH": str(copy), "PYTHONDONTWRITEBYTECODE": "1"}
     done = subprocess.run(
-        command, cwd=copy, env=environment, capture_output=True, timeout=within_s, check=False
+        command, cwd=copy, env=environment, capture_output=True, timeout=RUN_S_MAX, check=False
     )
     if done.returncode and len(tests) > 1:
         sys.stdout.write(done.stdout.decode(errors="replace"))

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.wire.ids import Service
-from tests.support.polling import assert_stays_true, eventually
+from tests.support.polling import FOREVER_S, assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.gateway_harness import GatewayHarness
 from tests.support.workers.server_harness import EventLoopThread, HTTPTestClient
@@ -28,7 +28,7 @@ from workers.shared.httpserver.listener import open_tcp_listener
 from workers.shared.httpserver.routes import Caller, RouteTable
 from workers.shared.httpserver.server import EVICTED_MAX, HTTPServer
 
-LIMITS = HTTPServerLimits(per_source=4, connections=6, header_s=30.0, keepalive_s=30.0)
+LIMITS = HTTPServerLimits(per_source=4, connections=6, header_s=FOREVER_S, keepalive_s=FOREVER_S)
 
 
 def make_anonymous_caller(connection: Connection) -> Caller:
@@ -213,11 +213,9 @@ def test_total_header_size_is_limited_across_many_small_headers(make_server: Ser
     assert (answer.status, answer.json["code"]) == (431, "oversized")
     with server.connect() as client:
         client.wire.sendall(b"GET /healthz HTTP/1.1\r\nHost: a\r\n")
-        sent = 0
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(ConnectionError):
             for number in range(60):
-                sent += len(line := f"X-{number}: {'x' * 4000}\r\n".encode())
-                client.wire.sendall(line)
+                client.wire.sendall(f"X-{number}: {'x' * 4000}\r\n".encode())
                 assert_stays_true(lambda: True, 0.01)
             assert client.wire.recv(1) == b""
         eventually(lambda: server.http_server.connection_count == 0)

@@ -255,6 +255,7 @@ def running_misbehaving_server(
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("mode", list(MODES))
 @pytest.mark.long
+@pytest.mark.timeout(60)
 @pytest.mark.usefixtures("traced_memory")
 def test_misbehaving_server_causes_known_error_in_bounded_time_and_memory(
     paths: Paths, ca: SmallCA, call: Call, mode: str
