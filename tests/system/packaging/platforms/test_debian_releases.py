@@ -1,5 +1,6 @@
 """One .deb on Debian 11, 12 and 13, over the package of 0.3.0, and through a release upgrade."""
 
+import json
 import re
 import subprocess
 import sys
@@ -77,6 +78,11 @@ def test_reinstallation_says_what_to_run_and_purge_lists_keys(tmp_path):
         assert shell(host, "find /var/lib -maxdepth 1 -name 'certmesh*'") == ""
 
 
+def is_crl_test_due(host) -> bool:
+    record = json.loads(shell(host, "cat /var/lib/certmesh/certs/_services/wiki/loaded.json"))
+    return record["is_crl_unverified"] or not record["was_tested_while_served"]
+
+
 def measure_idle_memory_kb(host) -> int:
     """Return the PSS of a restarted node, once it has stopped changing."""
     shell(host, "systemctl restart certmesh")
@@ -103,9 +109,8 @@ def test_package_replaces_a_running_release_and_survives_a_release_upgrade(tmp_p
         install_certmesh(host)
         hosts.check_site_and_login(host)
         assert not host.path_exists("/usr/lib/certmesh/lib/python3.11")
-        # The restart leaves out one-time work, so the site's first CRL test must come before it.
-        is_tested = ("grep", "-rqE", 'was_tested_while_served": ?true', "/var/lib/certmesh/certs")
-        eventually(lambda: host.run(*is_tested).returncode == 0, hosts.WAIT_S)
+        # A renewal ends with a CRL test, which would otherwise run in the restarted node.
+        eventually(lambda: not is_crl_test_due(host), hosts.WAIT_S)
         new_kb = measure_idle_memory_kb(host)
         sys.stdout.write(f"idle primary: {old_kb} kB with 0.3.0, {new_kb} kB now\n")
         assert new_kb <= 0.8 * old_kb
