@@ -122,6 +122,7 @@ def _overrule_fence(
     if node.role == "standby":
         return promote_this_node(failover, batch, caller, request)
     assert node.election is not None
+    _allow_changes_while_isolated(failover, batch)
     effects = node.election.tick(node.get_election_inputs(), caller.now_ms)
     apply_election_effects(failover, batch, effects, caller.now_ms)
     outcome = "promoted" if node.is_active_primary else "asked"
@@ -153,6 +154,7 @@ def _promote_restored_node(
     if request.dry_run:
         return PromotionAnswer("would", election.highest_term + 1, detail)
     post_restore.resume_as_primary(failover, batch, request.operator, caller.now_ms)
+    _allow_changes_while_isolated(failover, batch)
     return PromotionAnswer("promoted", election.term, detail)
 
 
@@ -166,9 +168,15 @@ def _confirm_isolated_primary(
         return PromotionAnswer("would", election.term, detail)
     reason = f"confirmed by {request.operator} while isolated"
     journal_end_of_caretaker_mode(failover, batch, reason, request.operator)
-    election.confirm_isolated_primary()
-    save_election_state_if_changed(failover, batch)
+    _allow_changes_while_isolated(failover, batch)
     return PromotionAnswer("confirmed", election.term, detail)
+
+
+def _allow_changes_while_isolated(failover: FailoverState, batch: Batch) -> None:
+    """Every promotion by an operator confirms that no other primary should be running."""
+    assert failover.node.election is not None
+    failover.node.election.confirm_isolated_primary()
+    save_election_state_if_changed(failover, batch)
 
 
 def _end_restricted_primary_mode(

@@ -46,6 +46,7 @@ from broker.wire.failover import (
     StepDownAnswer,
 )
 from broker.wire.failover_probes import DiscoveredMDNSService, ReportProbeResults
+from broker.wire.guests import AuthorizeServiceCertificate, GuestView
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from broker.wire.problems import Problem, ProblemCode
@@ -436,6 +437,9 @@ def test_restored_node_needs_forced_promotion_when_a_newer_primary_does_not_answ
     atlas.ask(Service.CONSOLE, PromoteNode("ann", True, False), PromotionAnswer)
     assert mesh.is_active_primary(atlas)
     assert atlas.broker.ledger.term == 3
+    # No member has called yet, but the operator has confirmed that the other primary is gone.
+    grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "atlas", "ann")
+    assert atlas.ask(Service.CONSOLE, grant, GuestView).guest.owner == "atlas"
 
 
 def test_new_passphrase_set_at_restore_unlocks_issuing_and_root_keys(make_mesh: MakeMesh) -> None:

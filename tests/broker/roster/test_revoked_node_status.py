@@ -173,6 +173,23 @@ def test_revocation_that_the_members_never_saw_can_be_overruled(mesh: InProcessM
     assert mesh.is_active_primary(atlas)
 
 
+@pytest.mark.long
+def test_primary_without_members_can_remove_the_standby_that_it_overruled(mesh) -> None:
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    revoke_member_and_propagate(mesh, "cedar", "")
+    atlas.down = mesh["cedar"].down = True
+    birch.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    birch.ask(Service.CONSOLE, RevokeMember("atlas", "", "ann"), RevocationAnswer)
+    atlas.down = False
+    mesh.run(40_000)
+    assert get_node_status(atlas).node.put_out
+    atlas.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    mesh.run(20_000)
+    atlas.ask(Service.CONSOLE, RemoveStandby("birch", "ann"), Ack)
+    assert [holder.host for holder in atlas.broker.ledger.list_ca_key_holders()] == ["atlas"]
+
+
 def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProcessMesh) -> None:
     """A --rejoin invite for the old name would revoke the machine that now has it."""
     lost = mesh["cedar"]
