@@ -10,7 +10,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.health.finding import parse_service_subject
+from broker.health.finding import SERVICE_PREFIX, parse_service_subject
 from broker.notifications.logic.alerts import (
     Alert,
     parse_problem_subject,
@@ -210,9 +210,9 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
     def build_summary_notification(
         self, notice_id: str, event: NoticeEvent, count: int, alerts: Sequence[Alert]
     ) -> Notification:
-        """Build a summary of `count` alerts of one type that lists the first few hosts."""
-        hosts = [alert.host for alert in alerts[:LISTED_HOSTS_MAX]]
-        more = f" and {count - len(hosts)} more" if count > len(hosts) else ""
+        """Build a summary of `count` alerts of one type that lists the first few subjects."""
+        names = [_name_subject(alert) for alert in alerts[:LISTED_HOSTS_MAX]]
+        more = f" and {count - len(names)} more" if count > len(names) else ""
         reasons = sorted({alert.detail for alert in alerts if alert.detail})
         example = f"; for example: {reasons[0]}" if reasons else ""
         text = TEXTS[event]
@@ -225,7 +225,7 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
             node=self.node,
             subject="",
             summary=text.many.format(count=count),
-            detail=sanitize_line(f"{', '.join(hosts)}{more}{example}", 1000),
+            detail=sanitize_line(f"{', '.join(names)}{more}{example}", 1000),
             hint=text.hint if text.hint and "{" not in text.hint else "certmesh status",
             key=f"{event}:*",
             impact=text.impact,
@@ -253,3 +253,9 @@ def format_time_remaining(left_s: int) -> str:
             count = max(0, left_s // size_s)
             return f"{count} {unit}" if count == 1 else f"{count} {unit}s"
     raise AssertionError("unreachable: the last unit always matches")
+
+
+def _name_subject(alert: Alert) -> str:
+    if not alert.about.startswith(SERVICE_PREFIX):
+        return alert.host
+    return f"{parse_service_subject(alert.about)[1]} on {alert.host}"

@@ -35,20 +35,20 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         "renewal.failed": AlertText(
             severity="warning",
             summary="certificate renewal is failing for {host}",
-            many="certificate renewal is failing for {count} hosts",
+            many="renewal is failing for {count} certificates",
             impact="The current certificate works until it expires. Renewal is being retried.",
             hint="certmesh member show {host}",
         ),
         "renewal.recovered": AlertText(
             severity="info",
             summary="{host} has recovered",
-            many="{count} hosts have recovered",
+            many="{count} certificate problems are resolved",
             impact="No action is needed.",
         ),
         "hook.failed": AlertText(
             severity="warning",
             summary="{host} rolled back its renewal because a hook or probe failed",
-            many="{count} deployments have a failed hook or probe",
+            many="a hook or probe has failed for {count} certificates",
             impact="Services keep the previous certificate until it expires, and may admit revoked "
             "clients.",
             hint="on {host}: certmesh hook log",
@@ -56,7 +56,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         "served.mismatch": AlertText(
             severity="warning",
             summary="{host} is not serving its new certificate",
-            many="{count} hosts are not serving their new certificate",
+            many="{count} current certificates are not being served",
             impact="Clients see another certificate or none, so renewing alone may not help.",
             hint="on {host}: certmesh hook log",
         ),
@@ -70,7 +70,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
         "member.expired": AlertText(
             severity="error",
             summary="the certificate of {host} has expired",
-            many="the certificates of {count} hosts have expired",
+            many="{count} certificates have expired",
             impact="Clients and other hosts reject an expired certificate.",
             hint="certmesh member show {host}",
         ),

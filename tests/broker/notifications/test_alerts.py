@@ -157,7 +157,7 @@ def test_many_simultaneous_failures_produce_one_summary(home: Path) -> None:
         dispatcher.finish(batch, [])
         run_notification_checks(mesh)
         (notice,) = list_notifications(mesh["atlas"])
-        assert notice.summary == "certificate renewal is failing for 12 hosts"
+        assert notice.summary == "renewal is failing for 12 certificates"
         assert "h0, h1" in notice.detail
         assert notice.detail.endswith("for example: no route to host")
         record_renewal_failure(mesh, "h0", "still")

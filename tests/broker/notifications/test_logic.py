@@ -18,6 +18,7 @@ from broker.notifications.logic.delivery import (
     compute_retry_delay_ms,
     format_time_remaining,
 )
+from broker.notifications.logic.messages import SERVICE_SUMMARIES
 from broker.units import DAY_S, Millis, UnixSeconds
 from broker.wire.notifications import Notification
 
@@ -68,10 +69,19 @@ def test_alert_summary_has_the_total_count_some_hostnames_and_the_first_failure_
     notice = NotificationBuilder("home", "atlas", START).build_summary_notification(
         "00", "renewal.failed", 412, alerts
     )
-    assert notice.summary == "certificate renewal is failing for 412 hosts"
+    assert notice.summary == "renewal is failing for 412 certificates"
     assert "h0, h1" in notice.detail
     assert "and 392 more; for example: no route" in notice.detail
     assert notice.key == "renewal.failed:*"
+
+
+@pytest.mark.parametrize("event", SERVICE_SUMMARIES)
+def test_alert_summary_names_services_and_does_not_count_them_as_hosts(event) -> None:
+    alerts = [Alert(event, f"service:01:{name}", "nas", START) for name in ("web", "wiki")]
+    builder = NotificationBuilder("home", "atlas", START)
+    notice = builder.build_summary_notification("00", event, 2, alerts)
+    assert "hosts" not in notice.summary
+    assert notice.detail == "web on nas, wiki on nas"
 
 
 def test_expiry_severity_is_error_only_on_last_day() -> None:
