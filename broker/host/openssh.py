@@ -45,6 +45,8 @@ PUBLIC_FILE_MODE = 0o644
 FILE_BYTES_MAX = 1 << 20
 TOOL_TIMEOUT_S = 15
 ENABLE_HINT = "sudo certmesh ssh enable"
+SETUP_HINT = f"{ENABLE_HINT}, with any --allow options that this host had"
+"""Without `SETUP_FILE`, as after a restore, the command cannot know who could log in."""
 DISABLE_HINT = "sudo certmesh ssh disable"
 USER_DIRECTIVES = {
     "TrustedUserCAKeys": str(USER_CAS),
@@ -159,7 +161,7 @@ def load_ssh_setup_for_node(home: Path) -> SSHSetup | None:
 def require_ssh_setup_for_node(home: Path) -> SSHSetup:
     """Return the installed setup, or raise `NotFoundError` unless it belongs to this node."""
     if (setup := load_ssh_setup_for_node(home)) is None:
-        raise NotFoundError(f"{SETUP_FILE} is missing or belongs to another host", hint=ENABLE_HINT)
+        raise NotFoundError(f"{SETUP_FILE} is missing or belongs to another host", hint=SETUP_HINT)
     return setup
 
 

@@ -22,7 +22,7 @@ def check_ssh(node: DoctorContext) -> Iterator[Finding]:
     setup = openssh.load_ssh_setup_for_node(node.cli.home)
     if setup is None:
         if node.settings.ssh.enabled:
-            yield Finding(NAME, "fail", f"{openssh.SETUP_FILE} is missing", openssh.ENABLE_HINT)
+            yield Finding(NAME, "fail", f"{openssh.SETUP_FILE} is missing", openssh.SETUP_HINT)
         return
     findings = [*_check_updates(node, setup)]
     with run_as_root_if_started_as_root() as is_root:
