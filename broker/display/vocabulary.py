@@ -5,7 +5,10 @@ frozen, and the words are not. Templates use `state_tag(vocabulary.MEMBERS, memb
 """
 
 from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+if TYPE_CHECKING:
+    from broker.wire.guests import GuestListEntry
 
 Tone = Literal["good", "plain", "warn", "bad"]
 
@@ -70,6 +73,13 @@ MEMBERS: Table = {
     "revoked": Label("revoked", "bad", "It was revoked."),
 }
 
+PEOPLE: Table = {
+    "signed-in": Label("signed in", "good", "They have a valid certificate from a sign-in."),
+    "signed-out": Label("signed out", "plain", "No certificate from their sign-ins is valid."),
+    "key": Label("signed key", "plain", "An operator has signed their SSH key."),
+    "blocked": Label("blocked", "bad", "They cannot sign in."),
+}
+
 STANDBYS: Table = {
     "primary": Label("primary", "good", "It is the primary."),
     "ready": Label(
@@ -122,6 +132,17 @@ def get_process_label(liveness: str, supervisor: str) -> Label:
     """Return the label of a process. supervisord knows better than the broker why one is down."""
     prefers_supervisor = liveness == "unknown" or supervisor in SUPERVISOR_DOWN_STATES
     return get_label(PROCESSES, supervisor if prefers_supervisor else liveness)
+
+
+def get_device_label(device: "GuestListEntry", now: int) -> Label:
+    """Return the label of a device: what its ports serve, or else its certificate's state."""
+    if device.state == "revoked":
+        return CERTIFICATES["revoked"]
+    if not device.not_after:
+        return Label("no certificate yet", "plain")
+    if device.not_after <= now:
+        return CERTIFICATES["expired"]
+    return get_label(DEPLOYMENTS, device.served) if device.served else CERTIFICATES["active"]
 
 
 def get_label(table: Table, state: str) -> Label:

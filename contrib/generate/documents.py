@@ -72,6 +72,7 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "certificate-states": lambda: _render_states_table(vocabulary.CERTIFICATES),
         "deployment-states": lambda: _render_states_table(vocabulary.DEPLOYMENTS),
         "member-states": lambda: _render_states_table(vocabulary.MEMBERS),
+        "person-states": lambda: _render_states_table(vocabulary.PEOPLE),
         "process-states": lambda: _render_states_table(vocabulary.PROCESSES),
         "standby-states": lambda: _render_states_table(vocabulary.STANDBYS),
         "reasons": lambda: _render_codes_table(Reason, "Reason"),

@@ -127,7 +127,7 @@ def test_enable_rejects_bad_options(certmesh: Certmesh) -> None:
 def test_block_list_and_unblock(certmesh: Certmesh, real_broker: InProcessBroker) -> None:
     enable(real_broker)
     sign_in(real_broker)
-    assert certmesh("login", "list").out.splitlines()[1].split()[:2] == [ALICE, "signed-in"]
+    assert certmesh("login", "list").out.splitlines()[1].split()[:3] == [ALICE, "signed", "in"]
     assert "--force" in certmesh("login", "block", "bob@example.org", "--yes").err
     assert certmesh("login", "block", "bob@example.org", "--force", "--yes").status == Exit.OK
     options = ("--reason", "left", "--wait", "1s", "--yes", "--json")

@@ -1,6 +1,7 @@
 """`certmesh cert list` and `cert revoke`: the certificates of all holders."""
 
 import re
+import sys
 from contextlib import suppress
 from typing import Any
 from urllib.parse import urlencode
@@ -13,6 +14,7 @@ from broker.cli.commands import enforcement
 from broker.cli.commands.certificates import service_admin
 from broker.cli.commands.certificates.service_certs import print_service_certificates
 from broker.cli.commands.guests import output
+from broker.cli.commands.members import table
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -82,14 +84,34 @@ def _fetch_certificates(
         query["after"] = view.next_after
 
 
-def _format_state(entry: inventory.CertificateListEntry, service_state: str) -> str:
-    """Format the state of the service that uses a certificate, or else the certificate's own."""
-    if service_state and entry.state == "active":
-        return service_state
-    if service_state and entry.state == "superseded":
-        return f"{service_state}: superseded, STILL DEPLOYED"
+def _fetch_holder_states(
+    ctx: CLIContext, entries: list[inventory.CertificateListEntry]
+) -> dict[str, str]:
+    """Return, by serial number, what each host, service or device does with its certificate."""
+    api, kinds = ctx.create_api_client(), {one.kind for one in entries if one.state != "revoked"}
+    states = {one.serial: one.served for one in entries}
+    with suppress(MeshError):
+        if "service" in kinds:
+            states |= {one.serial: one.state for one in service_grants.list_deployed(api)}
+        if "member" in kinds:
+            everyone = table.MemberQuery("", sys.maxsize, "host", None, "", "")
+            hosts = table.fetch_members(api, everyone).members
+            states |= {one.serial: one.delivery for one in hosts}
+        if "guest" in kinds:
+            served = {one.label: one.served for one in service_grants.list_guests(api)}
+            states |= {e.serial: served.get(e.holder, "") for e in entries if e.kind == "guest"}
+    return states
+
+
+def _format_state(entry: inventory.CertificateListEntry, holder_state: str) -> str:
+    """Format the state of whatever uses a certificate, or else the certificate's own."""
+    word = vocabulary.format_deployment(holder_state)
     if entry.state == "active":
-        return "active, NOT DEPLOYED" if entry.deployed is False else "active"
+        if entry.deployed is False:
+            return "NOT DEPLOYED"
+        return word or ("unknown" if entry.kind == "service" else "active")
+    if word and (entry.kind, entry.state) == ("service", "superseded"):
+        return f"{word}: superseded, STILL DEPLOYED"
     return f"{entry.state}, STILL DEPLOYED" if entry.deployed else entry.state
 
 
@@ -98,11 +120,7 @@ def _print_certificates(
 ) -> None:
     now = wall_clock_s()
     header = ("REVOKED", "REASON") if with_reasons else ("STATE", "RENEWED BY")
-    rows, states = [], {}
-    if any(entry.kind == "service" for entry in entries):
-        with suppress(MeshError):
-            deployed = service_grants.list_deployed(ctx.create_api_client())
-            states = {one.serial: vocabulary.format_deployment(one.state) for one in deployed}
+    rows, states = [], _fetch_holder_states(ctx, entries)
     for entry in entries:
         details = (
             _format_state(entry, states.get(entry.serial, "")),

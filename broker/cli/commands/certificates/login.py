@@ -15,7 +15,7 @@ from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
-from broker.display import login_text
+from broker.display import login_text, vocabulary
 from broker.display.duration import Duration, format_age, format_duration_exact
 from broker.display.formatting import format_count
 from broker.runtime.exit_codes import Exit
@@ -253,7 +253,8 @@ def _format_person(person: wire.Person, view: wire.PeopleView) -> tuple[str, ...
     at = "-" if person.signed_in_at is None else format_age(person.signed_in_at, wall_clock_s())
     access = "-" if person.state == "blocked" else _format_access(person.roles, view)
     names = login_text.describe_other_names(person) or "-"
-    return (person.label, person.state, at, ", ".join(person.roles) or "-", access, names)
+    state = vocabulary.get_word(vocabulary.PEOPLE, person.state)
+    return (person.label, state, at, ", ".join(person.roles) or "-", access, names)
 
 
 def _format_access(roles: tuple[str, ...], view: wire.PeopleView) -> str:

@@ -116,7 +116,7 @@ def list_(ctx: CLIContext) -> int:
 
 def _format_row(entry: wire.SSHCertificateEntry) -> tuple[str, ...]:
     state: str = entry.state
-    if entry.usage == "host" and state != "revoked":
+    if entry.usage == "host" and state == "active":
         state = (
             vocabulary.format_deployment(entry.report.state)
             if entry.report is not None

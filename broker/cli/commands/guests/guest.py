@@ -1,6 +1,7 @@
 """`certmesh guest`: certificates for devices, proxies and phones that run no node."""
 
 import shlex
+from contextlib import suppress
 from typing import get_args
 
 import click
@@ -32,7 +33,7 @@ from broker.clock import wall_clock_s
 from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
-from broker.errors import ConflictError
+from broker.errors import ConflictError, MeshError
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
@@ -324,7 +325,7 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
                 entry.use,
                 "-" if entry.not_after is None else format_due_in(entry.not_after, now),
                 format_renewal_method(entry.renewed_by),
-                vocabulary.format_deployment(entry.served) or "-",
+                vocabulary.get_device_label(entry, now).word,
                 ", ".join(format_granted_names(entry.names, entry.below)),
             )
             for entry in guests
@@ -356,15 +357,25 @@ def show(ctx: CLIContext, *, label: str) -> None:
     _print_guest(ctx, ctx.create_api_client().call(GetGuest(label)), "guest-show")
 
 
+def _fetch_state_word(ctx: CLIContext, entry: GuestListEntry, now: int) -> str:
+    if not entry.owner or entry.state == "revoked":
+        return vocabulary.get_device_label(entry, now).word
+    with suppress(MeshError):
+        for service in service_grants.list_deployed(ctx.create_api_client(), entry.owner):
+            if service.name == get_service_name(entry.label):
+                return vocabulary.format_deployment(service.state)
+    return "unknown"
+
+
 def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool) -> None:
     if ctx.json:
         ctx.screen.print_json(command, to_json_value(view) | fields)
         return
     entry, now = view.guest, wall_clock_s()
-    state = entry.state if not entry.reason else f"{entry.state}: {entry.reason}"
+    state = _fetch_state_word(ctx, entry, now)
     rows = [
         ("service" if entry.owner else "device", entry.label),
-        ("state", state),
+        ("state", f"{state}: {entry.reason}" if entry.reason else state),
         ("use", entry.use),
     ]
     rows.append(("names", ", ".join(entry.names) or "-"))

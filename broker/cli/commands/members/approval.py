@@ -41,7 +41,7 @@ def approval() -> None:
 @click.option("--watch", is_flag=True, help="Refresh every two seconds until Ctrl-C.")
 @pass_session
 def list_(ctx: CLIContext, *, every: bool, watch: bool) -> None:
-    """List pending requests, oldest first."""
+    """List waiting requests, oldest first."""
     if watch:
         redraw_forever(ctx.screen, lambda: _print_join_requests(ctx, every=every))
     _print_join_requests(ctx, every=every)
@@ -52,8 +52,7 @@ def _get_noun(request: JoinApprovalRequest) -> str:
 
 
 def _format_state(request: JoinApprovalRequest) -> str:
-    is_waiting = (request.method, request.state) == (SERVICE_METHOD, "pending")
-    return "waiting" if is_waiting else request.state
+    return "waiting" if request.state == "pending" else request.state
 
 
 def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
@@ -62,7 +61,7 @@ def _print_join_requests(ctx: CLIContext, *, every: bool) -> None:
     if ctx.json:
         ctx.screen.print_json("approval-list", to_json_value(view))
     elif not view.approvals:
-        ctx.screen.line("no pending requests")
+        ctx.screen.line("no waiting requests")
     else:
         now = wall_clock_s()
         ctx.screen.print_table(
@@ -225,6 +224,6 @@ def _find_request(api: APIClient, id_or_host: str, query: str) -> JoinApprovalRe
     requests = api.get(f"/v1/approvals{query}", ApprovalListView).approvals
     candidates = [(entry.approval_id, entry.host) for entry in requests]
     resolved_id = resolve_id_from_prefix_or_host(
-        id_or_host, candidates, "pending request" if query else "request"
+        id_or_host, candidates, "waiting request" if query else "request"
     )
     return next(entry for entry in requests if entry.approval_id == resolved_id)

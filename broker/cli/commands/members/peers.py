@@ -49,7 +49,7 @@ def _describe_peer_state(report: KeyHolderRoleReport) -> str:
         return "serving" if report.serving else "pending"
     if report.promotable:
         return "requesting promotion" if report.called else "ready"
-    return report.reason or "not promotable"
+    return report.reason or "not ready"
 
 
 def _format_mdns_row(service: DiscoveredMDNSService) -> tuple[str, ...]:
