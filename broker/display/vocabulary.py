@@ -54,7 +54,9 @@ DEPLOYMENTS: Table = {
     ),
     "foreign": Label("foreign", "warn", "A device serves a certificate that is not its own."),
     "unreachable": Label("unreachable", "plain", "A device's port does not answer."),
-    "unverified": Label("unverified", "plain", "A device's port has not been checked yet."),
+    "unverified": Label(
+        "unverified", "plain", "No check of the device or SSH server has confirmed it."
+    ),
     "away": Label("offline", "plain", "The host has sent no recent heartbeat."),
     "unknown": Label(
         "unknown",

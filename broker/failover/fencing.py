@@ -87,7 +87,7 @@ def record_bundle(
     poll.asked -= {host}
     if (own_id := node.membership.member_id) in body.revoked_members:
         is_name_taken = any(holder.endpoint.host == node.host for holder in body.key_holders)
-        reason = Reason.MEMBER_NAME_TAKEN if is_name_taken else ""
+        reason = Reason.MEMBER_NAME_TAKEN if is_name_taken else Reason.MEMBER_REVOKED
         fence = Fence(own_id, host, Rejection(f"{node.host} was revoked", reason))
         node.mesh_view.keep_unstored_bundle(body)
         _stop(failover, batch, fence, now_ms)

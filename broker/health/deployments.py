@@ -20,7 +20,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.duration import format_age, format_duration_floor
 from broker.errors import NotFoundError
-from broker.health import hosts
+from broker.health import hosts, removal
 from broker.node import duties, presence
 from broker.node.deployments import find_objections, list_watched_members
 from broker.node.state import NodeState
@@ -98,6 +98,8 @@ def list_overview(
     if own is None:
         return ()
     entries = list_of_member(node, own, now)
+    if removal.is_removed(node):
+        return tuple(entries)
     others = chain(
         (describe_host(member, now) for member in troubled),
         _iter_failing_services(node, now),
@@ -164,6 +166,8 @@ def list_of_member(
         report = node.deployments.get_host(member.member_id).ssh
     if report is not None:
         entries.append(_describe_ssh(node, member.host, report, now))
+    if member.host == node.host and removal.is_removed(node):
+        entries = list(map(removal.correct_hint, entries))
     seen_at = now if member.host == node.host else member.last_seen_at
     entries = [replace(entry, offline=member.offline, observed_at=seen_at) for entry in entries]
     if member.offline or node.deployments.get_host(member.member_id).is_stalled:
@@ -202,7 +206,8 @@ def _apply_objections(
     subject = f"service {entry.name} on {host}"
     if entry.state == "expired":
         return entry
-    if entry.serial in objections.revoked:
+    is_own = node.membership is not None and member_id == node.membership.member_id
+    if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
         return replace(
             entry,
             state="revoked",
@@ -374,6 +379,8 @@ def _describe_ssh(
 ) -> deployments.Deployment:
     certificate = node.ledger.find_certificate(report.serial)
     revoked = find_objections(node, now).revoked
+    if host == node.host and report.serial and removal.is_revoked(node):
+        revoked |= {report.serial}
     detail = get_ssh_problem(report, revoked)
     not_after = certificate.not_after if certificate else report.not_after
     state = deployments.judge_report(report)

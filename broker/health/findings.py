@@ -17,7 +17,16 @@ from broker.enrollment import reusable
 from broker.errors import StorageError
 from broker.failover import post_restore
 from broker.failover.clone_detection import find_cloned_key_holders, iter_cloned_key_holder_warnings
-from broker.health import certificates, deployments, devices, expiry, hosts, roles, services
+from broker.health import (
+    certificates,
+    deployments,
+    devices,
+    expiry,
+    hosts,
+    removal,
+    roles,
+    services,
+)
 from broker.health.finding import Notice, attach
 from broker.health.state import HealthState
 from broker.login.config import iter_login_warnings
@@ -69,6 +78,8 @@ def collect(
     """Return the warnings of this node and, on a CA node, of its mesh."""
     warnings = [*_node_warnings(health, at), *_iter_process_warnings(health, at)]
     warnings.extend(services.iter_problems(health.node, overview, at.now))
+    if removal.is_removed(health.node):
+        return list(removal.iter_relevant(warnings))
     if health.node.role == "primary":
         warnings.extend(hosts.iter_problems(health, at.now))
         warnings.extend(iter_ocsp_warnings(health.roster, at))

@@ -368,8 +368,8 @@ def _reject_revoked_member(node: NodeState, member: MemberRow | None) -> None:
             reason_suffix = f" ({NAME_TAKEN_REASON.format(host=member.host)})"
         raise errors.RevokedError(
             f"{member.host} was revoked{reason_suffix}",
-            hint="rejoin with a new invite: certmesh join",
-            reason=Reason.MEMBER_NAME_TAKEN if is_name_taken else "",
+            hint="rejoin with a new invite",
+            reason=Reason.MEMBER_NAME_TAKEN if is_name_taken else Reason.MEMBER_REVOKED,
         )
 
 

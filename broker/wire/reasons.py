@@ -57,6 +57,8 @@ class Reason(StrEnum):
     """The primary and the standbys cannot be renamed."""
     MEMBER_NAME_TAKEN = "member.name_taken"
     """The member was revoked, and another host has its name now."""
+    MEMBER_REVOKED = "member.revoked"
+    """The member was revoked with all of its certificates, and its name is free."""
 
     NAME_LOOKS_LIKE_ADDRESS = "name.looks_like_address"
     """Clients would parse the host name as an IP address."""

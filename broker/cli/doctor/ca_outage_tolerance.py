@@ -22,7 +22,7 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
     """Check the expiry of the certificate, chain and CRL files that services read."""
     if node.status is not None and node.status.node.put_out:
         yield Finding(
-            NAME, "skip", "this host is no longer a member, so its certificate is not accepted"
+            NAME, "skip", "this host was removed from the mesh, so its certificate is not accepted"
         )
         return
     live, crl_file = node.live_certificate_dir, node.paths.trust / "crl.pem"

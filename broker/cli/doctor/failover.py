@@ -16,6 +16,7 @@ from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 
 MESH, STANDBY, DISCOVERY = "mesh", "standby", "discovery"
+REMOVED = "this host was removed from the mesh"
 
 
 def check_mesh_membership(node: DoctorContext) -> Iterator[Finding]:
@@ -32,7 +33,7 @@ def evaluate_membership(
     node = view.node
     if node.put_out:
         rejoin_hint = comeback(node.host, node.put_out, node.put_out_reason, format_command)
-        yield Finding(MESH, "fail", f"this host is no longer a member: {node.put_out}", rejoin_hint)
+        yield Finding(MESH, "fail", f"{REMOVED}: {node.put_out}", rejoin_hint)
     if node.held:
         yield Finding(MESH, "fail", node.held)
 
@@ -57,7 +58,9 @@ def check_standby_readiness(ctx: DoctorContext) -> Iterator[Finding]:
         yield Finding(STANDBY, "skip", "requires a running node")
         return
     node = ctx.status.node
-    if node.mesh is not None and node.role == "member":
+    if node.put_out:
+        yield Finding(STANDBY, "skip", REMOVED)
+    elif node.mesh is not None and node.role == "member":
         unreachable = [
             endpoint for endpoint in node.key_holders if not is_mesh_port_reachable(endpoint)
         ]
@@ -126,6 +129,9 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
 
 def check_peer_discovery(node: DoctorContext) -> Iterator[Finding]:
     """Check which nodes mDNS finds and which CA nodes this node can reach."""
+    if node.status is not None and node.status.node.put_out:
+        yield Finding(DISCOVERY, "skip", REMOVED)
+        return
     try:
         view = node.call(ListPeers())
     except MeshError:

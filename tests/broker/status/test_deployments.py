@@ -14,6 +14,7 @@ from broker.cli.doctor.services import check_deployments
 from broker.clock import wall_clock_s
 from broker.display.health import name_first_expiring_deployment
 from broker.errors import NotFoundError
+from broker.health import removal
 from broker.health.rules import ROUTINE_S
 from broker.health.services import REVOKED_DELAY_S
 from broker.notifications.event_alerts import SIBLING_WAIT_MS
@@ -31,6 +32,7 @@ from broker.wire.deployments import (
 )
 from broker.wire.events import DeploymentsChanged
 from broker.wire.facts import PolicyChanged
+from broker.wire.failover import RemoveStandby
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     GetGuest,
@@ -50,7 +52,14 @@ from broker.wire.node import GetStatus, StatusView
 from broker.wire.notifications import ListNotifications, NotificationsView
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.replacement import ServiceSetup
-from broker.wire.roster import GetHeartbeatPlan, GetMember, HeartbeatPlan, MemberView
+from broker.wire.roster import (
+    GetHeartbeatPlan,
+    GetMember,
+    HeartbeatPlan,
+    MemberView,
+    RevocationAnswer,
+    RevokeMember,
+)
 from broker.wire.ssh_trust import SSHHostReport
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
@@ -639,3 +648,26 @@ def test_remedy_for_admitting_revoked_clients_names_the_crl(mesh: InProcessMesh)
     [problem] = (p for p in get_status(mesh.primary()).problems if p.code == "service.failed")
     assert "/srv/tls/crl.pem" in problem.remedy
     assert "--reset-crl-test" in problem.remedy
+
+
+@pytest.mark.parametrize("host", ["atlas", "birch", "nas"], ids=["primary", "standby", "member"])
+def test_revoked_host_lists_only_its_own_problems_and_advises_no_renewal(mesh, host) -> None:
+    mesh.nominate_standby("birch")
+    report(mesh, issue(mesh, host), host=host)
+    if host == "atlas":
+        stop_primary_and_await_failover(mesh)
+    mesh[host].down = True
+    if host != "nas":
+        mesh.primary().ask(Service.CONSOLE, RemoveStandby(host, "ann"), Ack)
+    mesh.primary().ask(Service.CONSOLE, RevokeMember(host, "", "ann"), RevocationAnswer)
+    mesh[host].down = False
+    mesh.run(60_000)
+    mesh[host].broker.subsystems.renewal.own_failure = f"{host} was revoked"
+
+    status = get_status(mesh[host])
+    removed, *others = (p for p in status.problems if not p.code.startswith("process."))
+    assert removed.code == "node.removed"
+    assert [p.code for p in others] == ["service.revoked", "certificate.renewal_failing"]
+    assert all(p.remedy.startswith(removal.HINT) for p in others)
+    assert {entry.host for entry in status.deployments} == {host}
+    assert list_states(mesh[host], host) == {"wiki": "revoked"}

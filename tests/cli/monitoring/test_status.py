@@ -83,7 +83,7 @@ def test_revoked_former_primary_is_not_shown_as_primary(
     assert first == (
         "mesh home   this host was removed from the mesh; showing the last known state (term 3)"
     )
-    assert second.startswith("this host   atlas  removed (was primary)   certificate valid")
+    assert second.startswith("this host   atlas  removed (was primary)   certificate rejected")
     console.answer("GET", "/v1/status?limit=1", status(node=node(put_out="atlas was revoked")))
     assert certmesh("--timeout", "100ms", "status", "--wait", "primary").status == Exit.WAITING
 

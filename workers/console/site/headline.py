@@ -69,7 +69,7 @@ def _describe_current_outage(status: StatusView, tick_ms: int) -> StatusHeadline
     """Describe a problem that stops the CA or a host from working right now."""
     node, until = status.node, status.survives_until
     if node.put_out:
-        text = "This host is no longer accepted by the mesh."
+        text = "This host was removed from the mesh."
         return StatusHeadline(text, "bad", f"{node.put_out}.")
     if until is not None and until <= status.now:
         if deployment := name_first_expiring_deployment(status):

@@ -106,6 +106,8 @@ def describe_own_certificate(view: StatusView) -> str:
         return "no certificate yet" if is_missing else "certificate not loaded yet"
     if certificate.not_after < view.now:
         return f"certificate expired {format_age(certificate.not_after, view.now)}"
+    if view.node.put_out:
+        return "certificate rejected by the mesh"
     due = format_due_in(certificate.renew_at, view.now)
     renews = "renewal is due" if due == "due" else f"renews in {due}"
     return f"certificate valid for {format_duration(certificate.not_after - view.now)}, {renews}"

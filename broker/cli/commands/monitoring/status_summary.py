@@ -67,7 +67,7 @@ def _describe_role(view: StatusView, primary: str) -> str:
 def _fetch_deployments(ctx: CLIContext, view: StatusView) -> tuple[list[Deployment], str]:
     """Return the deployments of the listed hosts, and a note if those are not all."""
     entries: list[Deployment] = []
-    if view.member_count <= 1:
+    if view.member_count <= 1 or view.node.put_out:
         return entries, ""  # the status has this host's own
     api, after = ctx.create_api_client(), ""
     last_host = max((member.host for member in view.members), default="")
@@ -132,7 +132,7 @@ def _read_local_names(ctx: CLIContext, entry: Deployment) -> tuple[str, ...]:
 
 
 def _iter_counts(view: StatusView) -> Iterator[tuple[str, str]]:
-    if view.node.role == "member":
+    if view.node.role == "member" or view.node.put_out:
         yield "host", status_details.describe_own_certificate(view)
     elif hosts := _describe_hosts(view):
         yield "hosts", hosts
