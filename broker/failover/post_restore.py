@@ -183,12 +183,15 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     _mark_restore_complete(failover, batch, restore, term)
     cause = ROLLBACK_CAUSE if rolled_back else RESTORE_CAUSE
     promotion = PromoteEffect(term, cause, gap, is_caretaker)
+    namesake = (
+        () if rolled_back else restored_identity.revoke_lost_namesake(failover, poll.evidence)
+    )
     adopted = promote_to_primary(failover, batch, promotion, now_ms, poll.evidence)
     # The record of a restore already counts the members.
-    if rolled_back or len(adopted.descriptions) > adopted.members:
+    if rolled_back or namesake or len(adopted.descriptions) > adopted.members:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
         recovery_reviews.open_for_revocations(
-            failover.ledger, batch, rule, node.host, adopted.descriptions, gap
+            failover.ledger, batch, rule, node.host, namesake + adopted.descriptions, gap
         )
     if rolled_back:
         return
@@ -258,7 +261,7 @@ def find_warning(failover: FailoverState) -> Problem | None:
             return Problem(
                 ProblemCode.RESTORE_PRIMARY_SILENT,
                 f"restored from a backup, but {leader}, the primary in term "
-                f"{poll.newest.term}, does not answer. Start it, or if it is permanently "
+                f"{poll.newest.term}, does not answer; start it, or if it is permanently "
                 "gone: certmesh standby promote --force",
             )
         case _:

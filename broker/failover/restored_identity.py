@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from broker.core.batch import Batch
 from broker.failover.state import FailoverState, RestoreMarker
+from broker.node.logic.revocations import MEMBER_KIND, NO_EXPIRY, RevocationEvidence, make_key
 from broker.node.membership import write_membership
 from broker.node.peer_auth import build_local_endpoint, get_mesh_domain
 from broker.runtime.log_events import EventName
@@ -18,6 +19,19 @@ from broker.wire.facts import RESTORE_METHOD, MemberJoined, MemberRevoked
 from broker.wire.ids import Hex
 
 ACTOR = "restore"
+
+
+def revoke_lost_namesake(failover: FailoverState, evidence: RevocationEvidence) -> tuple[str, ...]:
+    """Add to `evidence` a key holder that took this node's name after the backup, and describe it.
+
+    A merge would revoke it too, but no journal that has its enrollment may be left.
+    """
+    node, bundle = failover.node, failover.node.mesh_view.bundle
+    for holder in bundle.key_holders if bundle else ():
+        if holder.endpoint.host == node.host and node.ledger.member(holder.member_id) is None:
+            evidence.add({make_key(MEMBER_KIND, holder.member_id): NO_EXPIRY})
+            return (f"the key holder that took the name {node.host} after the backup",)
+    return ()
 
 
 def reenroll_self_with_new_member_id(failover: FailoverState, batch: Batch, member_id: Hex) -> None:

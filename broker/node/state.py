@@ -297,7 +297,9 @@ class NodeState(Subsystem):
             raise NotPrimaryError(
                 f"{self.host} is waiting to serve: "
                 f"{halted or self._explain_why_primary_is_inactive()}",
-                hint="try again in a few seconds",
+                hint="to see what it needs: certmesh status"
+                if self.hold_reason()
+                else "try again in a few seconds",
                 retry_after_ms=0 if self.hold_reason() else 1000,
             )
         if election is not None:

@@ -5,7 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from broker.authority.ssh_trust import get_keys_and_revocations
+from broker.pki.ssh_identities import make_host_key_id
+from broker.wire.base import Ack
 from broker.wire.enforcement import EnforcementView, GetEnforcement
+from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
@@ -15,7 +19,10 @@ from tests.support.mesh.backup_helpers import (
     run_until_restored_node_is_primary,
     take_backup,
 )
-from tests.support.mesh.failover_helpers import get_journal_event_names
+from tests.support.mesh.failover_helpers import (
+    get_journal_event_names,
+    stop_primary_and_await_failover,
+)
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
 
 
@@ -78,3 +85,32 @@ def test_status_stops_suggesting_an_invite_once_host_missing_from_backup_is_revo
     mesh.run(60_000, until=lambda: "merge.adopted" in get_journal_event_names(mesh, "atlas"))
     atlas.ask(Service.CONSOLE, RevokeMember("dune", "stolen", "ann"), RevocationAnswer)
     assert not any("invite create dune" in text for text in get_node_status(atlas).warnings)
+
+
+@pytest.mark.long
+def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh) -> None:
+    mesh.join("birch", 8)
+    mesh.nominate_standby("birch")
+    file, kit = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation.recovery
+    mesh.run(3_000)
+    stop_primary_and_await_failover(mesh)
+    mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    mesh.join("atlas", 9, rejoin=True)
+    mesh.nominate_standby("atlas")
+    mesh.run(3_000)
+    namesake, mesh["birch"].down = mesh["atlas"].peer.member_id, True
+
+    atlas = restore_node_from_backup(mesh, file, kit)
+    for _ in range(40):
+        mesh.clock.advance(1_000)
+        mesh.poll_trust_bundles(atlas)
+        atlas.tick()
+    atlas.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    run_until_restored_node_is_primary(mesh, atlas)
+    mesh.run(60_000)
+
+    cedar = mesh["cedar"].broker.subsystems.node
+    assert cedar.mesh_view.bundle.other_revocations == (f"member:{namesake}",)
+    trust = get_keys_and_revocations(cedar, cedar.mesh_view.bundle)
+    assert make_host_key_id(namesake) in trust.hosts.key_ids
+    assert any("took the name atlas" in str(row) for row in atlas.broker.ledger.reviews(10))
