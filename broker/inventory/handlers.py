@@ -17,6 +17,7 @@ from broker.core.handler import handler
 from broker.errors import ConflictError, ForbiddenError, MalformedMessageError, NotFoundError
 from broker.ledger.inventory import NO_LIMIT, CertificateFilter, InventoryRow
 from broker.ledger.ledger import Ledger
+from broker.node import presence
 from broker.node.standby_levels import require_replicable
 from broker.pki.chain import check_issued_by, encode_public_key_info, parse_der_certificate
 from broker.renewal.deployed_certificates import is_deployed
@@ -54,7 +55,9 @@ def list_certificates(
     for row in rows[:limit]:
         entry = _build_certificate_list_entry(ledger, row, caller.now)
         if row.kind is HolderKind.SSH_HOST and entry.state == "active":
-            entry = replace(entry, served=_get_sshd_served_certificate_state(authority, row))
+            entry = replace(
+                entry, served=_get_sshd_served_certificate_state(authority, row, caller.now)
+            )
         entries.append(replace(entry, deployed=is_deployed(authority.node, row)))
         name_bytes += sum(map(len, entries[-1].names))
         if name_bytes > PAGE_NAME_BYTES_MAX:
@@ -88,9 +91,13 @@ def _parse_cursor(after: str) -> tuple[int, str] | None:
     return None
 
 
-def _get_sshd_served_certificate_state(authority: AuthorityState, row: InventoryRow) -> str:
-    report = get_member_ssh_status_report(authority.node, row.holder_id.removeprefix("ssh:"))
-    if report is None or report.state not in {"served", "stale"}:
+def _get_sshd_served_certificate_state(
+    authority: AuthorityState, row: InventoryRow, now: UnixSeconds
+) -> str:
+    member_id = row.holder_id.removeprefix("ssh:")
+    report = get_member_ssh_status_report(authority.node, member_id)
+    is_fresh = presence.has_fresh_reports(authority.node, member_id, now)
+    if report is None or not is_fresh or report.state not in {"served", "stale"}:
         return "unverified"
     return report.state if report.serial == row.serial else "stale"
 

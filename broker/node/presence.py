@@ -127,6 +127,16 @@ def is_unconfirmed(node: NodeState, member_id: str, seen_at: int | None, now: in
     return seen_at is not None and now - seen_at > timeout_s
 
 
+def has_fresh_reports(node: NodeState, member_id: str, now: UnixSeconds) -> bool:
+    """Return whether the good news in a member's reports may still be shown."""
+    row = node.ledger.member(member_id)
+    return row is not None and not (
+        is_offline(node, row, now)
+        or is_unconfirmed(node, member_id, get_last_seen_time(node, row, now), now)
+        or node.deployments.get_host(member_id).is_stalled
+    )
+
+
 def is_overdue(
     node: NodeState, seen_at: UnixSeconds | None, timeout_s: int, row: MemberRow, now: UnixSeconds
 ) -> bool:

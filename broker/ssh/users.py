@@ -2,6 +2,8 @@
 
 import re
 
+from msgspec.structs import replace
+
 from broker.authority.revocation_limits import require_room
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.certfiles.ssh import NEW_KEY_HINT, parse_public_key
@@ -10,6 +12,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, NameNotAllowedError
 from broker.ledger.ssh import SSHCertificateRow
+from broker.node import presence
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
 from broker.pki.ssh import SSHProfile, sign_ssh_certificate
@@ -17,6 +20,7 @@ from broker.roster.state import RosterState
 from broker.ssh import authority
 from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire import ssh as wire
+from broker.wire.deployments import PROBLEM_STATES, judge_report
 from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
 from broker.wire.ids import Service
 from broker.wire.ssh_formats import format_fingerprint
@@ -115,8 +119,16 @@ def _build_ssh_certificate_entry(
         state="revoked" if row.is_revoked else "active" if row.is_valid(caller.now) else "expired",
         report=None
         if row.is_revoked or row.usage != "host"
-        else get_host_report(roster.node, row.holder_id, caller.now),
+        else _get_current_report(roster.node, row.holder_id, caller.now),
     )
+
+
+def _get_current_report(node: NodeState, member_id: str, now: UnixSeconds) -> SSHHostReport | None:
+    report = get_host_report(node, member_id, now)
+    if report is None or presence.has_fresh_reports(node, member_id, now):
+        return report
+    is_failing = judge_report(report) in PROBLEM_STATES
+    return report if is_failing else replace(report, state="unknown", verdict="unknown")
 
 
 def get_host_report(node: NodeState, member_id: str, now: int) -> SSHHostReport | None:

@@ -60,6 +60,7 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
+from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
 from broker.wire.ssh_trust import SSHHostReport
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
@@ -439,6 +440,22 @@ def test_revoked_ssh_host_certificate_is_not_served(mesh: InProcessMesh) -> None
     assert read_metric(atlas, Metric.DEPLOYMENT_FAILING) == {
         ("nas", "ssh", "ssh", "revoked", ""): 1
     }
+
+
+def test_no_list_says_that_an_offline_host_serves_its_ssh_certificate(mesh: InProcessMesh) -> None:
+    def list_ssh_states():
+        (ssh,) = atlas.ask(Service.CONSOLE, ListSSHCertificates(), SSHCertificatesView).certificates
+        request = ListCertificates(holder_kind="ssh-host")
+        (entry,) = atlas.ask(Service.CONSOLE, request, CertificatesView).certificates
+        return ssh.report.state, entry.served
+
+    atlas, serial = mesh["atlas"], certify_host(mesh, "nas", make_ssh_public_key()).serial
+    report_ssh(mesh["nas"], SSHHostReport("served", serial=serial))
+    mesh.send_heartbeats(mesh["nas"])
+    assert list_ssh_states() == ("served", "served")
+    mesh["nas"].down = True
+    mesh.run(120_000)
+    assert list_ssh_states() == ("unknown", "unverified")
 
 
 def test_service_whose_grant_was_lost_fails_until_it_is_granted_again(mesh: InProcessMesh) -> None:

@@ -89,6 +89,7 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
         "service_states": {
             (e.host, e.name): e.state for e in services.entries if e.kind == "service"
         },
+        "ssh_states": {e.serial: e.state for e in services.entries if e.kind == "ssh"},
         "scale": axis,
         "bars": bars,
         "ending": list(dict.fromkeys(bar.certificate.holder for bar in bars if bar.ends)),
