@@ -36,8 +36,7 @@ def correct_hint(entry: Deployment) -> Deployment:
     """Do not advise a renewal, which the CA would refuse."""
     if not entry.problem or entry.kind == "host" or entry.state == "waiting":
         return entry
-    command = "ssh enable" if entry.kind == "ssh" else f"cert add {entry.name}"
-    return replace(entry, hint=f"{HINT}, and then repeat your `{command}` command")
+    return replace(entry, hint=HINT)
 
 
 def iter_relevant(problems: Iterable[Problem]) -> Iterator[Problem]:

@@ -80,13 +80,13 @@ def list_guests(api: APIClient, *, revoked: bool = False) -> list[wire.GuestList
             return guests
 
 
-def list_deployed(api: APIClient, host: str = "") -> list[Deployment]:
-    """Return the state of each service that one host, or any host, has reported."""
+def list_deployed(api: APIClient, host: str = "", kind: str = "service") -> list[Deployment]:
+    """Return the deployments of one kind that one host, or any host, has reported."""
     entries: list[Deployment] = []
     query = {"host": host} if host else {"limit": "64"}
     while True:
         view = api.get(f"/v1/deployments?{urlencode(query)}", DeploymentsView)
-        entries += (one for one in view.deployments if one.kind == "service")
+        entries += (one for one in view.deployments if one.kind == kind)
         if not view.next_after:
             return entries
         query["after"] = view.next_after

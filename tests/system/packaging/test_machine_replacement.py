@@ -222,3 +222,32 @@ def test_standby_added_after_a_rollover_takes_over_both_cas(site):
     eventually(lambda: "certificate revoked" in verify(phone))
     assert verify(laptop).endswith(": OK\n")
     site.sh("birch", "certmesh ca request /root/ca.csr --kit-file -", kit)
+
+
+def test_revoked_key_holder_gets_its_site_back_with_the_printed_commands(site):
+    def get_state():
+        return site.ask("birch", "cert list")["services"][0]["state"]
+
+    site.create_mesh("caddy")
+    site.sh("atlas", "certmesh standby nominate birch --wait 2m")
+    site.add_site("birch", "birch-app", "birch-app.home.arpa")
+    site.sh("birch", "certmesh cert add wiki --name wiki.home.arpa --to /srv/wiki")
+    site.make_device("laptop")
+    chain = "cat /etc/ssl/certmesh/birch-app/fullchain.pem"
+    revoked = site.sh("birch", f"{chain}; certmesh down >&2")
+    site.sh("atlas", "certmesh standby remove birch --yes; certmesh member revoke birch --yes")
+    site.sh("birch", "certmesh up --timeout 3m")
+    eventually(lambda: get_state() == "revoked", within_s=HEAL_S)
+    for command in ("member list", "guest list", "cert list --all", "ssh list", "login list"):
+        assert "node.removed" in str(site.ask("birch", command)), command
+
+    invite = site.ask("atlas", "invite create birch --rejoin")["invite"]
+    advice = site.sh("birch", f"certmesh join --again '{invite}' --yes 2>&1; certmesh up")
+    eventually(lambda: get_state() == "waiting", within_s=HEAL_S)
+    advice = site.sh("atlas", re.search(r"certmesh cert grant [^;]*", advice)[0] + " 2>&1")
+    site.sh("birch", re.search(r"certmesh cert renew .*", advice)[0])
+    assert site.sh("birch", chain) != revoked
+    eventually(lambda: site.fetch("laptop", "birch") == "200")
+    site.sh("birch", "! certmesh cert add wiki --name wiki.example.com --to /srv/wiki")
+    assert site.hosts["birch"].path_exists("/srv/wiki/key.pem")
+    site.wait_until_healthy()

@@ -16,6 +16,7 @@ from broker.cli.commands.certificates.service_certs import print_service_certifi
 from broker.cli.commands.guests import output
 from broker.cli.commands.members import table
 from broker.cli.context import CLIContext
+from broker.cli.node import removal
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
@@ -51,6 +52,8 @@ def list_(
     A list of services exits with status 3 if any of them needs attention. The options work on
     the primary and on standbys.
     """
+    if services or everything or revoked or expired or holder:
+        removal.warn_if_outdated(ctx)
     if revoked and expired:
         raise click.UsageError("--revoked and --expired cannot be used together")
     if not (everything or revoked or expired or holder):
@@ -100,6 +103,8 @@ def _fetch_holder_states(
         if "guest" in kinds:
             served = {one.label: one.served for one in service_grants.list_guests(api)}
             states |= {e.serial: served.get(e.holder, "") for e in entries if e.kind == "guest"}
+        if "ssh-host" in kinds:
+            states |= {e.serial: e.state for e in service_grants.list_deployed(api, kind="ssh")}
     return states
 
 

@@ -11,6 +11,7 @@ from broker.cli.commands import enforcement
 from broker.cli.commands.certificates import login_revoke, ssh_revoke
 from broker.cli.commands.guests import acme, output
 from broker.cli.context import CLIContext
+from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
@@ -216,8 +217,9 @@ def list_(ctx: CLIContext) -> None:
     """Show who can log in where.
 
     A person's roles are those of their last sign-in. The accounts and hosts are those that the
-    hosts report. The state `key` marks a key that `ssh sign` has certified.
+    hosts report. The state `signed key` marks a key that `ssh sign` has certified.
     """
+    removal.warn_if_outdated(ctx)
     api = ctx.create_api_client()
     view = api.get("/v1/people", wire.PeopleView)
     while view.next_after:

@@ -9,7 +9,7 @@ from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.commands import enforcement
 from broker.cli.commands.certificates import service_certs
-from broker.cli.commands.guests.output import CRL_NOTE
+from broker.cli.commands.guests.output import CRL_NOTE, print_step_after_grant
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.terminal.json_output import to_json_value
@@ -184,9 +184,7 @@ def grant(  # noqa: PLR0913 (one parameter per option)
     ctx.screen.line(f"service {label} on {host} may use {', '.join(view.guest.names)}")
     ctx.screen.line(f"its certificates last {format_duration_floor(view.guest.lifetime_s)}{source}")
     if not view.certificates:
-        ctx.screen.print_note(
-            f"to set it up, with its options, on {host}: certmesh cert add {label}"
-        )
+        print_step_after_grant(ctx, label, host)
     elif view != before:
         ctx.screen.print_note(f"to apply this now, on {host}: certmesh cert renew {label}")
 

@@ -1,11 +1,13 @@
 """The names of a `cert add`: ask for more, give some up, and take back a refused request."""
 
+import os
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from broker.cli.commands.certificates.service_certs import ServiceFiles, build_incomplete_error
 from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
 from broker.errors import ConflictError, ForbiddenError
 
@@ -80,7 +82,7 @@ def withdraw(
         service.save(replace(config, names=()))
         summary = f"{config.label} was set up again, but keeps its names"
     else:
-        service.delete(ctx, keep_files=not config.created)
+        service.delete(ctx, keep_files=_may_be_in_use(config))
         summary = f"{config.label} was not added"
     reason = status.report.detail.removesuffix(f" ({status.hint})")
     hint = f"{status.hint or 'choose other names'}; then repeat this command"
@@ -92,4 +94,10 @@ def clear_withdrawn(ctx: CLIContext, service: ServiceFiles, place: str) -> None:
     for config in list_configs(service.directory, withdrawn=True):
         if config.label == service.label or (place and config.place == place):
             with suppress(ForbiddenError):  # what root has set up is unused, and can stay
-                replace(service, label=config.label).delete(ctx, keep_files=not config.created)
+                replace(service, label=config.label).delete(ctx, keep_files=_may_be_in_use(config))
+
+
+def _may_be_in_use(config: ServiceCertificateConfig) -> bool:
+    """After `join --again`, a service that has no certificate still has its earlier copies."""
+    with run_as_root_if_started_as_root():
+        return not config.created or os.path.lexists(f"{config.place}/key.pem")

@@ -13,6 +13,7 @@ from broker.certfiles.ssh import (
 from broker.cli import user_files
 from broker.cli.commands.certificates import ssh_revoke, ssh_setup
 from broker.cli.context import CLIContext
+from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.ssh import inputs, pinned_keys
 from broker.cli.terminal.json_output import to_json_value
@@ -27,6 +28,7 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.files import write_atomic
 from broker.wire import ssh as wire
 from broker.wire import ssh_formats
+from broker.wire.deployments import judge_report
 from broker.wire.problems import ProblemCode
 
 _KEY_LINE = re.compile(r"^[ \t]*(?!#)(?:@\S+\s)?([!-~]+)\s(?:.*\s)?AAAA(.*)", re.MULTILINE)
@@ -90,6 +92,7 @@ def sign(
 @pass_session
 def list_(ctx: CLIContext) -> int:
     """List the certificates of hosts and users."""
+    removal.warn_if_outdated(ctx)
     api, entries, after = ctx.create_api_client(), list[wire.SSHCertificateEntry](), 0
     while True:
         page = api.get(f"/v1/ssh/certificates?after={after}", wire.SSHCertificatesView)
@@ -118,7 +121,7 @@ def _format_row(entry: wire.SSHCertificateEntry) -> tuple[str, ...]:
     state: str = entry.state
     if entry.usage == "host" and state == "active":
         state = (
-            vocabulary.format_deployment(entry.report.state)
+            vocabulary.format_deployment(judge_report(entry.report))
             if entry.report is not None
             else "disabled"
         )

@@ -15,6 +15,7 @@ from broker.cli.commands.guests.output import (
     choose_output_files,
     format_granted_names,
     format_renewal_method,
+    print_step_after_grant,
     read_input_file,
     write_certificate_output_files,
 )
@@ -26,6 +27,7 @@ from broker.cli.commands.guests.probe import (
 )
 from broker.cli.commands.guests.revoke import revoke
 from broker.cli.context import CLIContext
+from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session, share_option
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
@@ -300,6 +302,7 @@ def _print_issued_certificate(
 @pass_session
 def list_(ctx: CLIContext, *, revoked: bool) -> None:
     """List devices and their certificate expiry dates."""
+    removal.warn_if_outdated(ctx)
     guests = service_grants.list_guests(ctx.create_api_client(), revoked=revoked)
     if ctx.json:
         ctx.screen.print_json("guest-list", {"guests": [to_json_value(entry) for entry in guests]})
@@ -354,6 +357,7 @@ def _print_revoked_guests(ctx: CLIContext, guests: list[GuestListEntry]) -> None
 @pass_session
 def show(ctx: CLIContext, *, label: str) -> None:
     """Show a device's names, certificates and ACME clients."""
+    removal.warn_if_outdated(ctx)
     _print_guest(ctx, ctx.create_api_client().call(GetGuest(label)), "guest-show")
 
 
@@ -508,7 +512,4 @@ def grant(
     changed = before is None or before.lifetime_s != view.guest.lifetime_s
     _print_guest(ctx, view, "guest-grant", changed=changed)
     if not ctx.json:
-        # A repeated `cert add` replaces the options, so without any it would end the deployment.
-        label = get_service_name(label)
-        ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {label}")
-        ctx.screen.print_note(f"otherwise, run there with its options: certmesh cert add {label}")
+        print_step_after_grant(ctx, get_service_name(label), host)

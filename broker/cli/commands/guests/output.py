@@ -8,6 +8,7 @@ import click
 
 from broker.certfiles.output_file import OutputFile, OutputFormat
 from broker.cli import user_files
+from broker.cli.context import CLIContext
 from broker.cli.file_extensions import FORMATS, get_extension, require_format_fits
 from broker.errors import ConflictError, StorageError
 from broker.runtime.files import create_and_fsync_file
@@ -136,3 +137,11 @@ def read_input_file(source: str) -> bytes:
             return file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise StorageError(f"cannot read {source}: {error.strerror}") from None
+
+
+def print_step_after_grant(ctx: CLIContext, service: str, host: str) -> None:
+    """Never print a bare `cert add`, which would replace the options of an existing service."""
+    ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {service}")
+    ctx.screen.print_note(
+        f"otherwise, use `cert add {service}` there, with --for, or with --to and --reload"
+    )

@@ -158,6 +158,8 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
         if rejoin:
             yield "the host that uses this invite replaces the existing host with that name"
         yield "on the new host, run:  sudo certmesh join 'INVITE'"
+        if rejoin:
+            yield "if that host still has its old identity, add --again"
         return
     source = f" from {', '.join(created.networks)}" if created.networks else ""
     hosts = format_count(created.uses, "host")

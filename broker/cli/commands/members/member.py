@@ -8,6 +8,7 @@ import click
 from broker.cli.commands import enforcement
 from broker.cli.commands.members import replacement, table
 from broker.cli.context import CLIContext
+from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
@@ -78,6 +79,7 @@ def list_(
     also considers the host's CRL and the CA certificate, because services fail when any of them
     expires.
     """
+    removal.warn_if_outdated(ctx)
     within_s = expiring.s if expiring is not None else None
     order = "expiry" if expiring is not None else sort
     params = table.MemberQuery(after, max(1, limit), order, within_s, state.lower(), role.lower())
@@ -97,6 +99,7 @@ def list_(
 @pass_session
 def show(ctx: CLIContext, *, host: str) -> None:
     """Show one host and its certificates."""
+    removal.warn_if_outdated(ctx)
     view = ctx.create_api_client().call(GetMember(host))
     if ctx.json:
         ctx.screen.print_json("member-show", to_json_value(view))

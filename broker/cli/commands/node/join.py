@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from broker import errors
-from broker.cli.commands.node import leave
+from broker.cli.commands.node import leave, rejoin
 from broker.cli.context import CLIContext
 from broker.cli.node import idempotency, subprocesses
 from broker.cli.node.certificates import read_leaf_summary
@@ -139,13 +139,12 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
         )
     if is_member:
         # Without --node-name, the configured name takes precedence over the invite's.
-        check_result = _dry_run_join_against_new_ca(
-            ctx, params, node.node_name or ctx.settings.node.name or host
-        )
+        name = node.node_name or ctx.settings.node.name or host
+        check_result = _dry_run_join_against_new_ca(ctx, params, name)
         guard.require_same_mesh(ctx, lambda: check_result)
         if options["dry_run"]:
             return _report_join_result(ctx, check_result)
-        _confirm_and_leave_current_mesh(ctx)
+        _confirm_and_leave_current_mesh(ctx, name, check_result)
     # A host that left can rejoin under a new name, using an invite for it and --node-name.
     renames = bool(host and node.node_name)
     home = prepare_node_home_directory(
@@ -320,14 +319,17 @@ def _dry_run_join_against_new_ca(
     return _run_enroll_subprocess(ctx, home, {**params, "host": host, "dry_run": True}, "")
 
 
-def _confirm_and_leave_current_mesh(ctx: CLIContext) -> None:
+def _confirm_and_leave_current_mesh(ctx: CLIContext, host: str, checked: EnrollMessage) -> None:
     membership = load_own_membership(ctx)
     leave.require_no_ca_key(ctx, membership)
     question = (
         f"Leave {membership.mesh_name}, delete the private key of {membership.host} and join again?"
     )
     ctx.confirm(question)
-    leave.leave_without_notifying_ca(ctx)
+    is_same_mesh = (
+        checked.get("mesh_id") == membership.mesh_id or checked.get("pin") == membership.pin
+    )
+    rejoin.discard_identity(ctx, host or membership.host, is_same_mesh=is_same_mesh)
 
 
 def _build_join_params(ctx: CLIContext, options: Mapping[str, Any]) -> tuple[dict[str, Any], str]:

@@ -82,17 +82,21 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
     return Exit.OK
 
 
-def leave_without_notifying_ca(ctx: CLIContext) -> None:
+def leave_without_notifying_ca(ctx: CLIContext, *, keeps_services: bool) -> None:
     """Stop this node and archive its state without notifying the CA, for `join --again`."""
     marker = leave_cleanup.read_leave_marker(ctx.paths) or leave_cleanup.write_leave_marker(
         ctx.paths, _format_today_utc(), ca_notified=False
     )
     stop_node(ctx)
-    destination.release_all(ctx)
+    if not keeps_services:
+        destination.release_all(ctx)
+    has_ca_key = ctx.paths.authority.exists()
     archive_dir = leave_cleanup.delete_keys_and_archive_node_state(ctx.paths, marker)
     ctx.screen.print_note(
         f"deleted the old private key; the remaining state is archived in {archive_dir}"
     )
+    if has_ca_key:
+        ctx.screen.print_note(f"delete {archive_dir}/ca, which has an encrypted copy of the CA key")
 
 
 def _read_membership(ctx: CLIContext) -> Membership:

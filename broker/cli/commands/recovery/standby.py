@@ -11,6 +11,7 @@ import click
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
+from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
@@ -53,6 +54,7 @@ def standby() -> None:
 @pass_session
 def list_(ctx: CLIContext) -> int:
     """Show the standbys in failover order. Exits with status 3 if any of them needs attention."""
+    removal.warn_if_outdated(ctx)
     view = ctx.create_api_client().call(ListStandbys())
     confirm = ctx.format_command("standby promote")
     problems = list(

@@ -1,0 +1,44 @@
+"""Prepare a member for `join --again`."""
+
+import shlex
+
+from msgspec.structs import replace
+
+from broker.cli.commands.certificates.service_certs import ServiceFiles
+from broker.cli.commands.node import leave
+from broker.cli.context import CLIContext
+from broker.deploy.service import list_configs
+from broker.host.service_files import SERVICES_DIR
+from broker.runtime.files import ensure_private_directory
+from broker.wire.problems import ProblemCode
+
+
+def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
+    """Leave the mesh, in order to join as `host`.
+
+    Servers still present the certificates of the old identity. Within one mesh, their services
+    therefore keep their options, and wait until an operator grants or removes them.
+    """
+    directory = ctx.paths.certificates / SERVICES_DIR
+    configs = list_configs(directory) if is_same_mesh else []
+    services = [ServiceFiles(host, directory, config.label) for config in configs]
+    grants = list(map(_format_grant, services))
+    leave.leave_without_notifying_ca(ctx, keeps_services=bool(services))
+    for service, config, grant in zip(services, configs, grants, strict=True):
+        ensure_private_directory(ctx.paths.certificates)
+        service.submit(replace(config.options, use=None))
+        remove = ctx.format_command(f"cert remove {service.label}")
+        ctx.screen.warn(
+            ProblemCode.SERVICE_WAITING,
+            f"service {service.label} needs a new certificate; after the join, run on the primary: "
+            f"{grant}; if it no longer runs here: {remove}",
+            service.label,
+        )
+
+
+def _format_grant(service: ServiceFiles) -> str:
+    leaf = service.read_leaf()
+    words = ["certmesh", "cert", "grant", service.label, "--to", service.host]
+    for name in leaf.names if leaf else ("NAME",):
+        words += ("--name", name)
+    return shlex.join([*words, "--use", "client"] if service.read_use() == "client" else words)

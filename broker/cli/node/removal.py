@@ -1,0 +1,20 @@
+"""Warn that a removed key holder answers from a journal that no longer gets updates."""
+
+from contextlib import suppress
+
+from broker.cli.context import CLIContext
+from broker.errors import MeshError
+from broker.wire.node import GetNode
+from broker.wire.problems import ProblemCode
+
+
+def warn_if_outdated(ctx: CLIContext) -> None:
+    with suppress(MeshError, OSError):  # the command's own request reports these
+        if ctx.print_request or ctx.node_option or not ctx.paths.authority.exists():
+            return
+        if ctx.create_api_client().call(GetNode()).put_out:
+            ctx.screen.warn(
+                ProblemCode.NODE_REMOVED,
+                "this host was removed from the mesh, so its records are out of date and lack "
+                "later revocations; run this command on the current primary",
+            )
