@@ -236,6 +236,7 @@ def _verify_peer_against_roster(
         # A former primary may present a certificate that it issued before learning of its
         # revocation.
         _reject_revoked_member(node, node.ledger.member(peer.member_id))
+        _reject_lost_namesake(node, peer)
     if record is None and (known := _find_member_renewed_after_backup(node, caller, peer)):
         return known
     if record is None and not node.is_active_primary:
@@ -344,7 +345,18 @@ def _check_peer_not_revoked(node: NodeState, peer: AuthenticatedPeer) -> None:
 def _reject_as_revoked(node: NodeState, peer: AuthenticatedPeer) -> NoReturn:
     if node.get_mesh_row() is not None:  # the roster also knows whether the name has a new owner
         _reject_revoked_member(node, node.ledger.member(peer.member_id))
+        _reject_lost_namesake(node, peer)
     raise errors.RevokedError(f"{peer.host} was revoked", hint="run certmesh member list on the CA")
+
+
+def _reject_lost_namesake(node: NodeState, peer: AuthenticatedPeer) -> None:
+    """Tell a revoked host that a restore has lost not to rejoin under another host's name."""
+    view = node.mesh_view
+    if revocations.is_member_revoked(peer.member_id, view.bundle, view.revocations):
+        owner = node.ledger.member_by_host(peer.host)
+        if owner is not None and owner.member_id != peer.member_id:
+            detail = f"{peer.host} was revoked ({NAME_TAKEN_REASON.format(host=peer.host)})"
+            raise errors.RevokedError(detail, reason=Reason.MEMBER_NAME_TAKEN)
 
 
 def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from broker.authority.ssh_trust import get_keys_and_revocations
+from broker.errors import RevokedError
 from broker.pki.ssh_identities import make_host_key_id
 from broker.wire.base import Ack
 from broker.wire.enforcement import EnforcementView, GetEnforcement
@@ -13,7 +14,7 @@ from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
-from broker.wire.roster import RevocationAnswer, RevokeMember
+from broker.wire.roster import RevocationAnswer, RevokeMember, WhoAmI, WhoAmIAnswer
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -98,7 +99,7 @@ def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh) -> 
     mesh.join("atlas", 9, rejoin=True)
     mesh.nominate_standby("atlas")
     mesh.run(3_000)
-    namesake, mesh["birch"].down = mesh["atlas"].peer.member_id, True
+    peer, mesh["birch"].down = mesh["atlas"].peer, True
 
     atlas = restore_node_from_backup(mesh, file, kit)
     for _ in range(40):
@@ -110,7 +111,10 @@ def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh) -> 
     mesh.run(60_000)
 
     cedar = mesh["cedar"].broker.subsystems.node
-    assert cedar.mesh_view.bundle.other_revocations == (f"member:{namesake}",)
+    assert cedar.mesh_view.bundle.other_revocations == (f"member:{peer.member_id}",)
     trust = get_keys_and_revocations(cedar, cedar.mesh_view.bundle)
-    assert make_host_key_id(namesake) in trust.hosts.key_ids
+    assert make_host_key_id(peer.member_id) in trust.hosts.key_ids
     assert any("took the name atlas" in str(row) for row in atlas.broker.ledger.reviews(10))
+    with pytest.raises(RevokedError) as raised:
+        atlas.ask(Service.GATEWAY, WhoAmI(peer), WhoAmIAnswer)
+    assert raised.value.reason == "member.name_taken"
