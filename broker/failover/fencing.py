@@ -2,8 +2,8 @@
 
 Such a host still has the CA key, and its journal does not have its own revocation. Services and
 SSH servers would accept whatever it signed. It therefore stops at another key holder's word, and
-remembers that across restarts. A primary that nobody contacts also asks a few members for their
-trust bundles, because every key holder that it knows may be gone.
+remembers that across restarts. Every key holder that it knows may be gone, so one that hears from
+none also asks a few silent members for their trust bundles. They may follow a restored CA.
 """
 
 from functools import partial
@@ -15,6 +15,7 @@ from broker.core.batch import Batch
 from broker.errors import ErrorCode
 from broker.failover.state import FailoverState
 from broker.failover.takeover import apply_election_effects
+from broker.node.logic.revocations import RememberedRevocations, is_member_revoked
 from broker.node.state import Fence, NodeState, Rejection
 from broker.units import Millis
 from broker.wire.events import RosterSyncRequested
@@ -25,6 +26,8 @@ from broker.wire.roster import TrustBundleContents
 
 LOCAL_FENCE = "fence"
 POLL_EVERY_MS, POLLED_MAX, CANDIDATES_MAX = 10_000, 4, 200
+FOLLOWED_POLL_EVERY_MS = 60_000
+"""For a primary that members follow. Waiting for an offline host delays its own CRL files."""
 
 
 def load(node: NodeState) -> None:
@@ -53,19 +56,24 @@ def record_probe(
 
 
 def plan_poll(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
-    """On an isolated primary, choose the members to ask whether it was revoked."""
+    """On a key holder that hears from no other, choose the members to ask if it was revoked."""
     node, poll = failover.node, failover.fence_poll
-    if node.role != "primary" or now_ms - max(poll.at_ms, failover.core.started_ms) < POLL_EVERY_MS:
+    if node.role == "member" or now_ms - max(poll.at_ms, failover.core.started_ms) < POLL_EVERY_MS:
         return
     poll.at_ms, poll.due = now_ms, ()
-    if node.election is None or node.election.contacts.list_recently_contacted_hosts(now_ms):
+    if node.election is None or node.hold_reason() or failover.overruled:
         return
-    if node.hold_reason() or failover.overruled or not node.get_other_key_holder_endpoints():
+    holders = node.get_other_key_holder_endpoints()
+    contacts = node.election.contacts.list_recently_contacted_hosts(now_ms)
+    if not holders or not contacts.isdisjoint(holders):
         return
+    period_ms = FOLLOWED_POLL_EVERY_MS if contacts and node.is_active_primary else POLL_EVERY_MS
+    poll.at_ms = Millis(now_ms + period_ms - POLL_EVERY_MS)
     rows = filter(None, map(node.ledger.member, islice(node.presence.ids(), CANDIDATES_MAX)))
-    members = (row.endpoint for row in rows if (row.state, row.role) == ("active", "member"))
+    silent = (row for row in rows if row.host not in contacts)
+    members = (row.endpoint for row in silent if (row.state, row.role) == ("active", "member"))
     if endpoints := [one for one in members if one.addresses and one.enroll_port]:
-        first = now_ms // POLL_EVERY_MS * POLLED_MAX % len(endpoints)
+        first = now_ms // period_ms * POLLED_MAX % len(endpoints)
         poll.due = tuple(endpoints[first:] + endpoints[:first])[:POLLED_MAX]
         batch.publish(RosterSyncRequested())
 
@@ -85,7 +93,8 @@ def record_bundle(
     if host not in poll.asked or node.membership is None:
         return False
     poll.asked -= {host}
-    if (own_id := node.membership.member_id) in body.revoked_members:
+    own_id = node.membership.member_id
+    if is_member_revoked(own_id, body, RememberedRevocations()):
         is_name_taken = any(holder.endpoint.host == node.host for holder in body.key_holders)
         reason = Reason.MEMBER_NAME_TAKEN if is_name_taken else Reason.MEMBER_REVOKED
         fence = Fence(own_id, host, Rejection(f"{node.host} was revoked", reason))

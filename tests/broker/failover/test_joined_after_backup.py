@@ -7,6 +7,7 @@ import pytest
 
 from broker.authority.ssh_trust import get_keys_and_revocations
 from broker.errors import RevokedError
+from broker.periodic import FLUSH_INTERVAL_MS
 from broker.pki.ssh_identities import make_host_key_id
 from broker.wire.base import Ack
 from broker.wire.enforcement import EnforcementView, GetEnforcement
@@ -89,17 +90,21 @@ def test_status_stops_suggesting_an_invite_once_host_missing_from_backup_is_revo
 
 
 @pytest.mark.long
-def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh) -> None:
+@pytest.mark.parametrize("takes_over", [False, True])
+def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh, takes_over) -> None:
     mesh.join("birch", 8)
     mesh.nominate_standby("birch")
     file, kit = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation.recovery
     mesh.run(3_000)
     stop_primary_and_await_failover(mesh)
     mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
+    first = mesh["atlas"]
     mesh.join("atlas", 9, rejoin=True)
+    mesh.join("dune", 10)
     mesh.nominate_standby("atlas")
-    mesh.run(3_000)
+    mesh.run(FLUSH_INTERVAL_MS + 3_000)
     peer, mesh["birch"].down = mesh["atlas"].peer, True
+    namesake, mesh.nodes["atlas"], mesh["dune"].down = mesh["atlas"], first, True
 
     atlas = restore_node_from_backup(mesh, file, kit)
     for _ in range(40):
@@ -118,3 +123,16 @@ def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh) -> 
     with pytest.raises(RevokedError) as raised:
         atlas.ask(Service.GATEWAY, WhoAmI(peer), WhoAmIAnswer)
     assert raised.value.reason == "member.name_taken"
+
+    # Dune still follows it, and would witness its takeover. Cedar calls the restored machine.
+    mesh.block_inbound_connections("atlas", "cedar")
+    mesh.nodes["atlas"], mesh["dune"].down = namesake, not takes_over
+    namesake.restart()
+    if takes_over:
+        mesh["cedar"].down = True
+        mesh.run(60_000, until=lambda: mesh.is_active_primary(namesake))
+        mesh["cedar"].down = False
+    mesh.run(90_000 if takes_over else 12_000, until=lambda: get_node_status(namesake).node.put_out)
+    mesh.run(30_000)
+    assert get_node_status(namesake).node.put_out_reason == "member.name_taken"
+    assert not mesh.is_active_primary(namesake)
