@@ -243,7 +243,7 @@ def test_revoked_key_holder_gets_its_site_back_with_the_printed_commands(site):
 
     invite = site.ask("atlas", "invite create birch --rejoin")["invite"]
     advice = site.sh("birch", f"certmesh join --again '{invite}' --yes 2>&1; certmesh up")
-    eventually(lambda: get_state() == "waiting", within_s=HEAL_S)
+    assert get_state() == "waiting"
     advice = site.sh("atlas", re.search(r"certmesh cert grant [^;]*", advice)[0] + " 2>&1")
     site.sh("birch", re.search(r"certmesh cert renew .*", advice)[0])
     assert site.sh("birch", chain) != revoked

@@ -2,15 +2,19 @@
 
 import shlex
 
+import msgspec
 from msgspec.structs import replace
 
 from broker.cli.commands.certificates.service_certs import ServiceFiles
 from broker.cli.commands.node import leave
 from broker.cli.context import CLIContext
-from broker.deploy.service import list_configs
+from broker.deploy.service import STATUS_FILE, ServiceStatus, list_configs
 from broker.host.service_files import SERVICES_DIR
-from broker.runtime.files import ensure_private_directory
+from broker.runtime.files import ensure_private_directory, write_atomic
+from broker.wire.deployments import DeploymentReport
 from broker.wire.problems import ProblemCode
+
+UNGRANTED = "it needs a new grant, because this host has joined again"
 
 
 def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
@@ -27,6 +31,8 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
     for service, config, grant in zip(services, configs, grants, strict=True):
         ensure_private_directory(ctx.paths.certificates)
         service.submit(replace(config.options, use=None))
+        report = DeploymentReport(service.label, "unknown", verdict="waiting", detail=UNGRANTED)
+        write_atomic(service.path / STATUS_FILE, msgspec.json.encode(ServiceStatus(report)))
         remove = ctx.format_command(f"cert remove {service.label}")
         ctx.screen.warn(
             ProblemCode.SERVICE_WAITING,
