@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from broker.cli.api import client
 from broker.cli.root_command import root
 from broker.cli.service.unit import ROOT_VARIABLE
+from broker.clock import boottime_ms
 from broker.runtime.paths import Paths
 from tests.cli.fake_systemd import FakeSystemdMachine
 from tests.cli.output_schema import validate_json_output
@@ -82,7 +83,9 @@ def patient_api_client(monkeypatch: pytest.MonkeyPatch) -> None:
 def real_broker(home: Path) -> Iterator[InProcessBroker]:
     """The primary `atlas` of a new, unlocked mesh, behind the real console on its API socket."""
     broker = InProcessBroker.create_with_new_mesh(home)
-    with running_console(broker):
+    # Nothing runs the periodic tasks, so a slow test would look like a paused process.
+    detector = broker.subsystems.node.election.pause_detector
+    with running_console(broker, lambda: detector.tick(boottime_ms())):
         yield broker
 
 
