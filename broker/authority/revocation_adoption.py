@@ -101,7 +101,9 @@ def apply_evidence(
         ledger, added, revocations.REMEMBERED_MAX
     )
     if unrecorded := len(added - repeated):
-        descriptions.append(f"{unrecorded} other item(s) that this ledger cannot record")
+        descriptions.append(
+            f"{unrecorded} other item(s) that this CA has no record of, which stay revoked"
+        )
     if any(descriptions) and evidence.incomplete:
         nouns = ", ".join(sorted(NOUNS.get(name, name) for name in evidence.incomplete))
         descriptions.insert(0, f"not all {nouns} (the trust bundle was full; check them yourself)")

@@ -24,19 +24,24 @@ def says_name_is_taken(host: str, text: str) -> bool:
 
 
 def format_rejoin_hint(
-    host: str, detail: str, reason: str, command: Callable[[str], str] = "certmesh {}".format
+    host: str,
+    member_id: str,
+    detail: str,
+    reason: str,
+    command: Callable[[str], str] = "certmesh {}".format,
 ) -> str:
     """Return the commands that re-enroll a revoked host.
 
     Args:
         host: The host's current name.
+        member_id: Its ID, which keeps two former holders of a name from choosing the same new one.
         detail: The primary's message that rejects it.
         reason: The `Reason` of that error, if any.
         command: Turns arguments into a full command line for that host.
     """
     if reason == Reason.MEMBER_NAME_TAKEN or says_name_is_taken(host, detail):
         # A --rejoin invite would revoke the host that now has the name.
-        name = f"{host}-2"
+        name = f"{host}-{member_id[:4]}"
         invite, join = f"certmesh invite create {name}", f"join --again --node-name {name} INVITE"
     else:
         invite, join = f"certmesh invite create {host} --rejoin", "join --again INVITE"

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from broker.authority import trust
 from broker.failover.state import FailoverState
-from broker.node import peer_auth, silent_key_holders
+from broker.node import peer_auth
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import ADDRESSES_MAX
 from broker.settings.advertised_addresses import is_routable, split_host_and_port
@@ -43,11 +43,9 @@ def list_candidates(
 ) -> tuple[NodeEndpoint, ...]:
     """Return other endpoints for the key holders that do not answer this node's heartbeats."""
     node = failover.node
-    lost = {
-        holder.host: holder for holder in known if silent_key_holders.is_lost(node, holder.host)
-    }
+    lost = {holder.host: holder for holder in known if node.mesh_view.is_lost(holder.host)}
     primary = node.get_remote_primary_endpoint()
-    if not lost or (primary is not None and not silent_key_holders.is_lost(node, primary.host)):
+    if not lost or (primary is not None and not node.mesh_view.is_lost(primary.host)):
         return ()  # the primary's trust bundle says where the standbys are
     candidates = []
     for holder in lost.values():

@@ -27,7 +27,7 @@ from broker.health import (
     roles,
     services,
 )
-from broker.health.finding import Notice, attach
+from broker.health.finding import Finding, Notice, attach
 from broker.health.state import HealthState
 from broker.login.config import iter_login_warnings
 from broker.node import clone_detection, peer_auth
@@ -147,6 +147,8 @@ def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
 def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     node = health.node
     if reason := node.get_membership_rejection_reason():
+        assert node.membership is not None
+        rejection = node.get_membership_rejection()
         if node.fenced_by:
             reason += (
                 ". Its servers may admit clients that were revoked since. If no key holder is "
@@ -155,7 +157,7 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
         yield Problem(
             ProblemCode.NODE_REMOVED,
             f"this host was removed from the mesh and its certificate is rejected: {reason}; to "
-            f"rejoin: {format_rejoin_hint(node.host, *node.get_membership_rejection())}",
+            f"rejoin: {format_rejoin_hint(node.host, node.membership.member_id, *rejection)}",
         )
     if health.core.storage is not None:
         yield roles.describe_storage_failure(health, health.core.storage)
@@ -189,6 +191,15 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
         else ()
     )
     for host in missing[-UNKNOWN_HOSTS_SHOWN:]:
+        if health.ledger.member_by_host(host):
+            yield Finding(
+                ProblemCode.MEMBER_UNKNOWN,
+                f"a second machine has a certificate from this CA as {host}, which can happen "
+                "after a restore, and it gets no revocations",
+                host,
+                remedy="enroll it under another name, with the commands in its own status",
+            )
+            continue
         yield Problem(
             ProblemCode.MEMBER_UNKNOWN,
             f"{host} has a certificate from this CA but is not a known host, which can happen "

@@ -167,13 +167,13 @@ def list_missing_from_roster(node: NodeState, now: int) -> tuple[str, ...]:
     """Return the hosts that recently connected with a certificate missing from the roster.
 
     The most recent is last. Hosts that a split-brain merge has since added, even as revoked, are
-    omitted.
+    omitted. So is one whose name has joined again, unless it has called since.
     """
     return tuple(
         host
         for host, (member_id, at) in node.unknown_peers.items()
         if now - at < UNKNOWN_PEER_TTL_S
-        and node.ledger.member_by_host(host) is None
+        and ((owner := node.ledger.member_by_host(host)) is None or owner.joined_at < at)
         and node.ledger.member(member_id) is None
     )
 
@@ -243,9 +243,10 @@ def _verify_peer_against_roster(
         # The certificate may be only seconds old and not replicated yet.
         raise errors.NotPrimaryError(f"{node.host} has no record of this certificate yet")
     if record is None or record[1].fingerprint != peer.fingerprint:
-        raise errors.NotAMemberError(
-            "this certificate belongs to no known host", hint="join again: certmesh join INVITE"
-        )
+        detail = "this certificate belongs to no known host"
+        if _is_name_taken(node, peer):
+            detail += f" ({NAME_TAKEN_REASON.format(host=peer.host)})"
+        raise errors.NotAMemberError(detail, hint="join again: certmesh join --again INVITE")
     member, certificate = record
     _reject_revoked_member_or_certificate(node, member, certificate)
     if certificate.not_after < caller.now:
@@ -352,11 +353,15 @@ def _reject_as_revoked(node: NodeState, peer: AuthenticatedPeer) -> NoReturn:
 def _reject_lost_namesake(node: NodeState, peer: AuthenticatedPeer) -> None:
     """Tell a revoked host that a restore has lost not to rejoin under another host's name."""
     view = node.mesh_view
-    if revocations.is_member_revoked(peer.member_id, view.bundle, view.revocations):
-        owner = node.ledger.member_by_host(peer.host)
-        if owner is not None and owner.member_id != peer.member_id:
-            detail = f"{peer.host} was revoked ({NAME_TAKEN_REASON.format(host=peer.host)})"
-            raise errors.RevokedError(detail, reason=Reason.MEMBER_NAME_TAKEN)
+    is_revoked = revocations.is_member_revoked(peer.member_id, view.bundle, view.revocations)
+    if is_revoked and _is_name_taken(node, peer):
+        detail = f"{peer.host} was revoked ({NAME_TAKEN_REASON.format(host=peer.host)})"
+        raise errors.RevokedError(detail, reason=Reason.MEMBER_NAME_TAKEN)
+
+
+def _is_name_taken(node: NodeState, peer: AuthenticatedPeer) -> bool:
+    owner = node.ledger.member_by_host(peer.host)
+    return owner is not None and owner.member_id != peer.member_id
 
 
 def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> None:

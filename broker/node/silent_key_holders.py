@@ -8,13 +8,12 @@ import msgspec
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch
-from broker.node.state import NodeState
+from broker.node.state import LOST_AFTER_HEARTBEATS, NodeState
 from broker.units import Millis
 
 LOCAL_KEY = "silent-key-holders"
 RESAVE_DIFFERENCE_S = 60
 """The stored times are converted between two clocks, so a smaller difference is not a change."""
-LOST_AFTER_HEARTBEATS = 2
 
 
 def count_heartbeat(node: NodeState, hosts: list[str]) -> None:
@@ -27,11 +26,6 @@ def record_answer(node: NodeState, host: str, now_ms: Millis) -> None:
     """Record that a key holder answered at one of its known addresses."""
     node.mesh_view.answered_ms[host] = now_ms
     node.mesh_view.unanswered.pop(host, None)
-
-
-def is_lost(node: NodeState, host: str) -> bool:
-    """Return whether a key holder has missed enough heartbeats to look for it elsewhere."""
-    return node.mesh_view.unanswered.get(host, 0) >= LOST_AFTER_HEARTBEATS
 
 
 def load(node: NodeState) -> None:

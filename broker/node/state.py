@@ -35,6 +35,8 @@ UNFINISHED_RECOVERIES_MAX = 8
 CLONE_TRACKING_HOSTS_MAX = 10_000
 """Maximum number of members that a key holder tracks for clone detection."""
 
+LOST_AFTER_HEARTBEATS = 2
+
 
 class Rejection(NamedTuple):
     """A key holder's error for a node that it does not accept as a member. Empty means none."""
@@ -110,6 +112,10 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
         """The bundle whose revocations apply, even if this node could not store it."""
         bundles = filter(None, (self.bundle, self.unstored_bundle))
         return max(bundles, key=get_bundle_version, default=None)
+
+    def is_lost(self, host: str) -> bool:
+        """Return whether a key holder has missed enough heartbeats to look for it elsewhere."""
+        return self.unanswered.get(host, 0) >= LOST_AFTER_HEARTBEATS
 
     def keep_unstored_bundle(self, body: TrustBundleContents) -> None:
         self.unstored_bundle = max(body, self.unstored_bundle or body, key=get_bundle_version)
@@ -410,11 +416,10 @@ class NodeState(Subsystem):
     def get_membership_rejection(self) -> Rejection:
         rejections, leader = self.mesh_view.rejected_by, self.get_remote_primary_endpoint()
         remembered = self.fence.rejection if self.fenced_by else Rejection()
-        return (
-            rejections.get(leader.host, remembered)
-            if leader is not None
-            else next(iter(rejections.values()), remembered)
-        )
+        # If the primary is gone, another key holder may have been restored in its place.
+        if leader is None or self.mesh_view.is_lost(leader.host):
+            remembered = next(iter(rejections.values()), remembered)
+        return rejections.get(leader.host, remembered) if leader else remembered
 
     def get_remote_primary_endpoint(self) -> NodeEndpoint | None:
         """Return the primary's endpoint, or None if this node is the primary or knows of none."""

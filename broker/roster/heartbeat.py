@@ -17,7 +17,13 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.write_limits import RateQuota
-from broker.errors import MeshError, NameNotAllowedError, NotAMemberError, NotFoundError
+from broker.errors import (
+    MeshError,
+    NameNotAllowedError,
+    NotAMemberError,
+    NotFoundError,
+    NotPrimaryError,
+)
 from broker.failover import address_search, member_queries, post_restore, reachability
 from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
 from broker.failover.rollback import recover_if_peer_saw_lost_journal_head
@@ -76,6 +82,10 @@ def record_heartbeat(
     except MeshError:
         _record_contact_from_unknown_certificate(roster, batch, caller, request)
         raise
+    if node.fenced_by:  # an answer would keep the member from looking for the real CA
+        if node.election is not None and not request.timer_s:
+            node.election.record_contact(member.host, caller.now_ms)
+        raise NotPrimaryError(node.explain_fence())
     presence = MemberPresence(
         seen_at=caller.now,
         served_serial=request.served_serial,

@@ -32,7 +32,9 @@ def evaluate_membership(
     """Yield a failure if the mesh rejects this node or it is blocked from being primary."""
     node = view.node
     if node.put_out:
-        rejoin_hint = comeback(node.host, node.put_out, node.put_out_reason, format_command)
+        rejoin_hint = comeback(
+            node.host, node.member_id, node.put_out, node.put_out_reason, format_command
+        )
         yield Finding(MESH, "fail", f"{REMOVED}: {node.put_out}", rejoin_hint)
     if node.held:
         yield Finding(MESH, "fail", node.held)

@@ -40,6 +40,18 @@ def get_node_status(node: InProcessNode) -> StatusView:
     return node.ask(Service.CONSOLE, GetStatus(), StatusView)
 
 
+def restore_and_force_promotion(mesh, file, kit):
+    atlas = restore_node_from_backup(mesh, file, kit)
+    for _ in range(40):
+        mesh.clock.advance(1_000)
+        mesh.poll_trust_bundles(atlas)
+        atlas.tick()
+    atlas.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
+    run_until_restored_node_is_primary(mesh, atlas)
+    mesh.run(60_000)
+    return atlas
+
+
 @pytest.mark.long
 def test_restored_primary_and_host_that_joined_after_the_backup_both_show_a_warning(
     mesh: InProcessMesh,
@@ -106,14 +118,7 @@ def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh, tak
     peer, mesh["birch"].down = mesh["atlas"].peer, True
     namesake, mesh.nodes["atlas"], mesh["dune"].down = mesh["atlas"], first, True
 
-    atlas = restore_node_from_backup(mesh, file, kit)
-    for _ in range(40):
-        mesh.clock.advance(1_000)
-        mesh.poll_trust_bundles(atlas)
-        atlas.tick()
-    atlas.ask(Service.CONSOLE, PromoteNode(force=True), PromotionAnswer)
-    run_until_restored_node_is_primary(mesh, atlas)
-    mesh.run(60_000)
+    atlas = restore_and_force_promotion(mesh, file, kit)
 
     cedar = mesh["cedar"].broker.subsystems.node
     assert cedar.mesh_view.bundle.other_revocations == (f"member:{peer.member_id}",)
@@ -136,3 +141,29 @@ def test_restore_revokes_the_standby_that_took_the_name_of_the_primary(mesh, tak
     mesh.run(30_000)
     assert get_node_status(namesake).node.put_out_reason == "member.name_taken"
     assert not mesh.is_active_primary(namesake)
+    mesh["dune"].down = False
+    mesh.run(10_000)
+    is_searching = mesh["dune"].broker.subsystems.node.mesh_view.is_lost("atlas")
+    assert is_searching
+
+
+@pytest.mark.long
+def test_lost_host_is_reported_although_its_primary_is_gone_and_its_name_is_taken(mesh) -> None:
+    mesh.join("birch", 8)
+    mesh.nominate_standby("birch")
+    file, kit = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation.recovery
+    mesh.run(3_000)
+    stop_primary_and_await_failover(mesh)
+    mesh.join("dune", 9)
+    mesh.run(3_000)
+    lost, mesh["birch"].down = mesh["dune"], True
+    atlas = restore_and_force_promotion(mesh, file, kit)
+    assert "invite create dune --rejoin" in get_node_status(lost).warnings[0]
+
+    mesh.join("dune", 10)
+    assert "member.unknown" not in [p.code for p in get_node_status(atlas).problems]
+    mesh.run(3_000)
+    mesh.send_heartbeats(lost)
+    assert "member.unknown" in [p.code for p in get_node_status(atlas).problems]
+    assert "dune" in atlas.ask(Service.CONSOLE, GetEnforcement(), EnforcementView).ssh.lacking
+    assert "--node-name dune-" in get_node_status(lost).warnings[0]

@@ -57,8 +57,9 @@ def test_first_status_warning_of_revoked_node_explains_how_to_rejoin(mesh: InPro
     assert "another host called cedar was enrolled before it, on birch" in view.node.put_out
     assert view.node.put_out_reason == "member.name_taken"
     assert view.warnings[0].startswith("this host was removed from the mesh")
-    assert "on the primary, run certmesh invite create cedar-2," in view.warnings[0]
-    assert "certmesh join --again --node-name cedar-2 INVITE" in view.warnings[0]
+    name = f"cedar-{view.node.member_id[:4]}"
+    assert f"on the primary, run certmesh invite create {name}," in view.warnings[0]
+    assert f"certmesh join --again --node-name {name} INVITE" in view.warnings[0]
     assert get_node_status(mesh["atlas"]).node.put_out == ""
 
 
@@ -198,7 +199,7 @@ def test_node_whose_name_was_taken_is_told_to_rejoin_under_new_name(mesh: InProc
         mesh["atlas"].ask(Service.GATEWAY, WhoAmI(lost.peer), WhoAmIAnswer)
     lost.ask(Service.HEARTBEAT, ReportMembershipRejected("atlas", raised.value.detail), Ack)
     warning = get_node_status(lost).warnings[0]
-    assert "on the primary, run certmesh invite create cedar-2," in warning
+    assert f"run certmesh invite create cedar-{lost.peer.member_id[:4]}," in warning
     assert "--rejoin" not in warning
 
 

@@ -405,7 +405,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
     elif revoke:
         ctx.screen.print_note(f"the CA has no grant of {label} to this host, so it revoked nothing")
     if existed:
-        ctx.screen.line(f"deleted the key of {label}; its certificate will no longer be renewed")
+        ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
         if emptied:
             ctx.screen.line(f"deleted its files in {emptied}")
             ctx.screen.print_note("the server will not restart while its settings name these files")
