@@ -23,6 +23,11 @@ def says_name_is_taken(host: str, text: str) -> bool:
     return any(phrase.format(host=host) in text for phrase in phrases)
 
 
+def is_named_after(host: str, hostname: str) -> bool:
+    """Return whether a name is a machine's hostname, perhaps extended because that was taken."""
+    return hostname in {host, host.partition(".")[0], host.rpartition("-")[0]}
+
+
 def format_rejoin_hint(
     host: str,
     member_id: str,

@@ -4,6 +4,8 @@ A service is a guest with an owning member. The operator grants its names once. 
 obtain and renew its certificates, and revoking the owner revokes the service.
 """
 
+import shlex
+
 from msgspec.structs import replace
 
 from broker import errors
@@ -33,6 +35,10 @@ from broker.wire.guests import (
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer
+
+EARLIER_GRANTS_MAX = 64
+HINT_NAMES_LENGTH_MAX = 150
+"""A longer command might be cut off in the list of problems."""
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -98,7 +104,7 @@ def sign_service_csr(
     if guest is None:
         raise errors.NotFoundError(
             f"service {request.label} has not been granted to {member.host}",
-            hint=f"on the CA: certmesh cert grant {request.label} --to {member.host} --name NAME",
+            hint=_format_grant_hint(guests, request.label, member.host),
             reason=Reason.SERVICE_NOT_GRANTED,
         )
     held = guests.ledger.get_guest_certificate(request.unless_names_match)
@@ -116,6 +122,22 @@ def sign_service_csr(
         parse_csr(request.csr), guest.names, "member", dns_common_name=request.dns_common_name
     )
     return RenewalAnswer(issue_guest_certificate(guests, batch, caller, guest, order))
+
+
+def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
+    """Offer the names that the service last had on this host, as before the host rejoined."""
+    revoked = guests.ledger.guests((label, ""), EARLIER_GRANTS_MAX, revoked=True)
+    services = (one for one in revoked if one.owner and one.service == label)
+    earlier = [one for one in services if guest_text.get_host(guests.ledger, one) == host]
+    options = "--name NAME"
+    if last := max(earlier, key=lambda one: one.created_at, default=None):
+        names = " ".join(f"--name {shlex.quote(name)}" for name in last.names)
+        options = names if len(names) <= HINT_NAMES_LENGTH_MAX else options
+        options += "" if last.use == "server" else f" --use {last.use}"
+    return (
+        f"on the CA: certmesh cert grant {label} --to {host} {options}; "
+        f"if it is not needed, on {host}: certmesh cert remove {label}"
+    )
 
 
 @handler(by=frozenset({Service.GATEWAY, Service.CONSOLE}), forward=False)

@@ -8,7 +8,7 @@ from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.display import standby_text
 from broker.display.formatting import format_count
-from broker.display.rejoin_hint import format_rejoin_hint as comeback
+from broker.display.rejoin_hint import format_rejoin_hint, is_named_after
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
 from broker.text import abbreviate_list
@@ -32,7 +32,7 @@ def evaluate_membership(
     """Yield a failure if the mesh rejects this node or it is blocked from being primary."""
     node = view.node
     if node.put_out:
-        rejoin_hint = comeback(
+        rejoin_hint = format_rejoin_hint(
             node.host, node.member_id, node.put_out, node.put_out_reason, format_command
         )
         yield Finding(MESH, "fail", f"{REMOVED}: {node.put_out}", rejoin_hint)
@@ -43,11 +43,7 @@ def evaluate_membership(
 def evaluate_host_name_mismatch(view: StatusView, hostname: str) -> Iterator[Finding]:
     """Yield a note if the member name differs from the host name, which may be intended."""
     host = view.node.host
-    if (
-        view.node.role != "member"
-        or view.node.put_out
-        or hostname in (host, host.partition(".")[0])
-    ):
+    if view.node.role != "member" or view.node.put_out or is_named_after(host, hostname):
         return
     detail = f"its name in the mesh is {host}, but its hostname is {hostname}"
     hint = f"if this is unintended, run on the primary: certmesh member rename {host} {hostname}"

@@ -688,3 +688,13 @@ def test_revoked_host_lists_only_its_own_problems_and_advises_no_renewal(mesh, h
     assert all(p.remedy.startswith(removal.HINT) for p in others)
     assert {entry.host for entry in status.deployments} == {host}
     assert list_states(mesh[host], host) == {"wiki": "revoked"}
+
+
+def test_rejoined_host_is_told_the_grant_that_its_service_had(mesh: InProcessMesh) -> None:
+    issue(mesh)
+    mesh.join("nas", 9, rejoin=True)
+    for host, name in (("nas", "wiki.home.arpa"), ("birch", "NAME")):
+        request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh[host].peer)
+        with pytest.raises(NotFoundError) as raised:
+            mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer)
+        assert f"certmesh cert grant wiki --to {host} --name {name};" in raised.value.hint

@@ -40,6 +40,7 @@ from broker.cli.ssh import guard
 from broker.cli.terminal import prompt
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import boottime_ms
+from broker.display import rejoin_hint
 from broker.display.duration import Duration
 from broker.display.formatting import format_count, format_rfc3339, group_digits
 from broker.host.addresses import detect_addresses
@@ -519,7 +520,7 @@ def _print_note_if_certificate_has_no_ip(ctx: CLIContext, host: str) -> None:
 def _print_note_if_hostname_differs(ctx: CLIContext, host: str) -> None:
     """Print a note if this host's name in the mesh differs from the machine's hostname."""
     machine = derive_node_name_from_hostname()
-    if machine not in (host, host.partition(".")[0]):
+    if not rejoin_hint.is_named_after(host, machine):
         ctx.screen.print_note(
             f"this machine's hostname is {machine}, but its mesh name is {host}; if no other host "
             f"has that name, you can run on the primary: certmesh member rename {host} {machine}"
