@@ -70,6 +70,9 @@ def adapt(text: str, shell: Shell) -> str:
             return found[0]  # a leading host would apply to the later commands too
         return found["command"] if is_here else f"on {found['host']}: {found['command']}"
 
+    text = re.sub(
+        f"({_QUOTED})|sudo (?=rm |ssh-keygen )", lambda found: found[1] or shell.root_prefix, text
+    )
     text = re.sub(f"{_QUOTED}|{_TRAILING_HOST}", move_host, text)
     return re.sub(f"{_QUOTED}|(?P<start>{_START})", lambda found: _rewrite(found, shell), text)
 

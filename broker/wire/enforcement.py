@@ -31,13 +31,15 @@ class GetEnforcement(APIRequest["EnforcementView"], frozen=True, tag="get-enforc
 class EnforcementView(Reply, frozen=True, tag="enforcement-view"):
     """Nodes refuse members, key holders refuse tokens, invites and grants, and sshd users.
 
-    `ssh_clients` are the members with SSH enabled, which refuse revoked hosts.
+    `ssh_clients` are the members with SSH enabled, which refuse revoked hosts. `former_hosts`
+    are the last 20 that were revoked or replaced. They get no revocations, and are not counted.
     """
 
     nodes: Reach
     key_holders: Reach
     ssh: Reach
     ssh_clients: Reach = Reach()
+    former_hosts: tuple[ids.Host, ...] = ()
 
 
 @endpoint("GET /v1/access/{name}", "List the access that a name or address has.", scope="admin")
@@ -89,3 +91,4 @@ class EnforcementReport(Body, frozen=True):
     other_access: tuple[Access, ...] | None = None
     ssh_clients: Reach | None = None
     unmerged: tuple[ids.Host, ...] | None = None
+    former_hosts: tuple[ids.Host, ...] | None = None

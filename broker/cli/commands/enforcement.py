@@ -127,6 +127,9 @@ class Report:
                 self._ctx.screen.print_note(
                     f"not known (no report from the primary): {verifier.replace('_', ' ')}"
                 )
+        if "ssh" in self._parts or self._parts.get("proxies", wire.Reach()).enforced_by:
+            with suppress(MeshError):
+                self._note_former_hosts()
         if name:
             try:
                 self._find_other_access(name)
@@ -134,6 +137,16 @@ class Report:
                 if not self._ctx.json:
                     self._ctx.screen.print_note(f"not known: what other access {name} has")
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
+
+    def _note_former_hosts(self) -> None:
+        """The CA cannot tell whether they still run, because they need not know its address."""
+        hosts = self._ctx.create_api_client().call(wire.GetEnforcement()).former_hosts
+        self._parts["former_hosts"] = hosts
+        if hosts and not self._ctx.json:
+            self._ctx.screen.line(
+                f"not counted: the revoked or replaced machines called {abbreviate_list(hosts)}; "
+                "any that is still running and has not rejoined does not enforce this"
+            )
 
     def _has_dashboard_grant(self, name: str) -> bool:
         """Return whether a guest may have a login to the dashboard, which key holders check."""

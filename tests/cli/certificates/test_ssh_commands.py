@@ -6,6 +6,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from broker.display import hints
+from broker.ssh.hosts import NEW_KEYS_HINT
 from broker.units import UnixSeconds
 from broker.wire.ssh import (
     SSHCARevocationAnswer,
@@ -141,3 +143,21 @@ def test_export_replaces_its_own_file_but_asks_before_dropping_other_keys(
     assert other.split()[0] in refused.err
     assert ("UpdateHostKeys" in refused.err) == (what == "known-hosts")
     assert [certmesh(*export, "--yes").status, certmesh(*export).status] == [0, 0]
+
+
+def test_ssh_revoke_names_the_revoked_hosts_that_it_does_not_count(certmesh, real_mesh, tmp_path):
+    sign(certmesh, tmp_path / "key.pub")
+    revoke = ("ssh", "revoke", "alice", "--yes")
+    assert "not counted" not in certmesh(*revoke).out
+    real_mesh["nas"].down = True
+    certmesh("member", "revoke", "nas", "--yes")
+    assert "not counted" in certmesh(*revoke).out
+    assert certmesh(*revoke, "--json").body["enforcement"]["former_hosts"] == ["nas"]
+
+
+@pytest.mark.parametrize("prefix", ["", "sudo ", "doas "])
+def test_each_command_in_the_hint_for_new_host_keys_suits_the_shell(prefix):
+    hint = hints.adapt(NEW_KEYS_HINT, hints.Shell(prefix, root_prefix=prefix))
+    commands = hint.partition(": ")[2].split("; ")
+    for command, program in zip(commands, ("rm", "ssh-keygen", "certmesh"), strict=True):
+        assert command.startswith(prefix + program)
