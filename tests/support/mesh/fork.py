@@ -37,7 +37,7 @@ class Fork:
             until=lambda: (
                 mesh["atlas"].role == "standby"
                 and not ledger.count_unreplicated_entries()
-                and mesh.lag("atlas") == 0
+                and ledger.head == mesh["birch"].broker.ledger.head
             ),
         )
         assert_ledger_intact(self.primary.ledger)
