@@ -32,7 +32,7 @@ UNEXPIRED_MAX = 32
 PROVEN_KEYS_MAX = 32
 """Limit on the keys that are revoked along with a member, for the same reason."""
 NEW_KEYS_HINT = (
-    "create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A; "
+    "on {host}, create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A; "
     "certmesh ssh enable"
 )
 
@@ -121,7 +121,10 @@ def _reject_revoked_or_duplicate(
     """Refuse a key that is revoked or another member's. A proof outranks a mere claim."""
     ledger = roster.ledger
     if ledger.is_ssh_key_revoked("host", key.key_hash):
-        raise ConflictError(f"the SSH host key of {member.host} is revoked", hint=NEW_KEYS_HINT)
+        raise ConflictError(
+            f"the SSH host key of {member.host} is revoked",
+            hint=NEW_KEYS_HINT.format(host=member.host),
+        )
     owners = ledger.list_ssh_host_key_owners(key.key_hash)
     if member.member_id in owners:
         return
@@ -133,7 +136,7 @@ def _reject_revoked_or_duplicate(
         raise ConflictError(
             f"{member.host} has the same SSH host key as {min(owners.values())}, as a cloned "
             "VM would",
-            hint=NEW_KEYS_HINT,
+            hint=NEW_KEYS_HINT.format(host=member.host),
         )
 
 
