@@ -13,6 +13,7 @@ from broker.node.state import NodeState
 from broker.roster.members import HOSTS_MAX
 from broker.wire.ssh_trust import UNCHECKED, SSHHostReport, SSHUsage
 
+FORMER_HOSTS_MAX = 20
 _State = Literal["enforcing", "lacking", "away", "unverified", "ignoring", "unaffected"]
 
 
@@ -26,6 +27,12 @@ class Enforcement(NamedTuple):
     ignoring: tuple[str, ...] = ()
 
 
+def list_former_hosts(node: NodeState) -> tuple[str, ...]:
+    """Return the names of the hosts that were last revoked or replaced, newest first."""
+    rows = map(node.ledger.member, node.ledger.list_revoked_member_ids(FORMER_HOSTS_MAX))
+    return tuple(dict.fromkeys(row.host for row in rows if row))
+
+
 def summarize(
     node: NodeState, version: tuple[int, int], now: int, usage: SSHUsage = "user"
 ) -> Enforcement:
@@ -37,7 +44,7 @@ def summarize(
     hosts: dict[_State, list[str]] = {"lacking": [*peer_auth.list_missing_from_roster(node, now)]}
     timeout_s = compute_possibly_online_timeout_s(node)
     unreported = {row.host for row in list_unreported_key_holders(node)}
-    since = node.restored_at()
+    since, former = node.restored_at(), list_former_hosts(node)
     for member_id, host in node.ledger.list_active_member_ids_and_hosts():
         if is_silent_since_restore(node, member_id, since):
             unreported.add(host)  # it may have enabled SSH after the backup
@@ -49,7 +56,9 @@ def summarize(
             # A host with a certificate may not have reported yet, as after a restore.
             rows = node.ledger.list_ssh_certificates_of_holder(member_id)
             has_ssh = duties.get(node, member_id).ssh or any(row.is_valid(now) for row in rows)
-            if has_ssh or host in unreported:
+            # One that has rejoined keeps its sshd, and its old lists until its node starts.
+            has_rejoined = presence is None and host in former and host != node.host
+            if has_ssh or has_rejoined or host in unreported:
                 hosts.setdefault("away", []).append(host)
             continue
         silent_s = now - presence.seen_at if presence is not None and host != node.host else 0

@@ -9,8 +9,6 @@ from broker.ssh import enforcement as ssh_enforcement
 from broker.wire import enforcement as wire
 from broker.wire.ids import Service
 
-FORMER_HOSTS_MAX = 20
-
 
 @handler(by=Service.CONSOLE, forward=True)
 def get_enforcement(
@@ -21,13 +19,12 @@ def get_enforcement(
     version = (node.ledger.term, node.get_last_bundle_change_sequence())
     own = frozenset([node.membership.member_id] if node.membership else ())
     nodes = members.get_revocation_propagation(roster, version, caller.now, own)
-    former = map(node.ledger.member, node.ledger.list_revoked_member_ids(FORMER_HOSTS_MAX))
     return wire.EnforcementView(
         wire.Reach(nodes.enforcing + 1, nodes.lacking, nodes.away),
         _check_key_holders(roster, caller),
         wire.Reach(*ssh_enforcement.summarize(node, version, caller.now)),
         wire.Reach(*ssh_enforcement.summarize(node, version, caller.now, "host")),
-        tuple(dict.fromkeys(row.host for row in former if row)),
+        ssh_enforcement.list_former_hosts(node),
     )
 
 

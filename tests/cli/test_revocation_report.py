@@ -104,7 +104,7 @@ def test_host_that_is_cut_off_is_named_until_it_has_the_revocation(
     for _ in ("first", "repeated"):
         result = certmesh(*command.format_map(serials).split(), "--yes", "--json")
         report = result.body["enforcement"] | {"other_access": None}
-        away = {name: reach["away"] for name, reach in report.items() if reach}
+        away = {name: reach["away"] for name, reach in report.items() if isinstance(reach, dict)}
         assert (result.status, away) == (0, {name: ["nas"] for name in verifiers})
     assert (list_warned_hosts(mesh, 0), list_warned_hosts(mesh, 60)) == ([], ["nas"])
     mesh["nas"].down = False

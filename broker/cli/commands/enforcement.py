@@ -127,7 +127,7 @@ class Report:
                 self._ctx.screen.print_note(
                     f"not known (no report from the primary): {verifier.replace('_', ' ')}"
                 )
-        if "ssh" in self._parts or self._parts.get("proxies", wire.Reach()).enforced_by:
+        if "ssh" in self._parts or "proxies" in verifiers:
             with suppress(MeshError):
                 self._note_former_hosts()
         if name:
@@ -144,8 +144,8 @@ class Report:
         self._parts["former_hosts"] = hosts
         if hosts and not self._ctx.json:
             self._ctx.screen.line(
-                f"not counted: the revoked or replaced machines called {abbreviate_list(hosts)}; "
-                "any that is still running and has not rejoined does not enforce this"
+                f"not counted: the former {abbreviate_list(hosts)}; a revoked or replaced machine "
+                "admits clients that are revoked later, until you switch it off or re-enroll it"
             )
 
     def _has_dashboard_grant(self, name: str) -> bool:

@@ -153,11 +153,17 @@ def test_ssh_revoke_names_the_revoked_hosts_that_it_does_not_count(certmesh, rea
     certmesh("member", "revoke", "nas", "--yes")
     assert "not counted" in certmesh(*revoke).out
     assert certmesh(*revoke, "--json").body["enforcement"]["former_hosts"] == ["nas"]
+    certmesh("guest", "make", "phone", "--use", "client", "-o", str(tmp_path / "phone.pem"))
+    assert "not counted" in certmesh("guest", "revoke", "phone", "--yes").out
+    real_mesh.join("nas", 9, rejoin=True)
+    real_mesh["nas"].down = True
+    assert certmesh(*revoke, "--json").body["enforcement"]["ssh"]["away"] == ["nas"]
 
 
 @pytest.mark.parametrize("prefix", ["", "sudo ", "doas "])
 def test_each_command_in_the_hint_for_new_host_keys_suits_the_shell(prefix):
-    hint = hints.adapt(NEW_KEYS_HINT, hints.Shell(prefix, root_prefix=prefix))
+    hint = hints.adapt(NEW_KEYS_HINT.format(host="nas"), hints.Shell(prefix, root_prefix=prefix))
+    assert hint.startswith("on nas, ")
     commands = hint.partition(": ")[2].split("; ")
     for command, program in zip(commands, ("rm", "ssh-keygen", "certmesh"), strict=True):
         assert command.startswith(prefix + program)
