@@ -388,9 +388,6 @@ def _describe_ssh(
         state = "expired"
     elif report.serial in revoked:
         state = "revoked"
-    problem = f"SSH on {host}: {detail}"
-    if host != node.host and "sudo " in detail:
-        problem += f"; run that only on {host}"
     return deployments.Deployment(
         host=host,
         kind="ssh",
@@ -400,5 +397,5 @@ def _describe_ssh(
         detail=detail,
         serial=report.serial,
         not_after=not_after,
-        problem=truncate(problem, TEXT_LENGTH_MAX) if detail else "",
+        problem=truncate(f"SSH on {host}: {detail}", TEXT_LENGTH_MAX) if detail else "",
     )
