@@ -43,7 +43,8 @@ def split_remedy(problem: HealthProblem) -> tuple[str, str]:
     text, remedy = problem.text, problem.remedy
     host = problem.subject if problem.code == ProblemCode.MEMBER_UNHEALTHY else problem.node
     origin = f"on {host}: " if host else ""
-    for ending in (f": {remedy.removeprefix(origin)}", f"; {remedy.removeprefix(origin)}"):
+    local = remedy.removeprefix(origin)
+    for ending in (f": {remedy}", f": {local}", f"; {local}"):
         if remedy and text.endswith(ending) and not re.search(_LEADS_UP, text.removesuffix(ending)):
             return text.removesuffix(ending), remedy
     command = re.search(rf"(?:sudo )?certmesh (?:--|(?:{COMMAND_NAMES})\b)", text)
@@ -54,7 +55,7 @@ def split_remedy(problem: HealthProblem) -> tuple[str, str]:
     if before.endswith(": ") and not re.search(_LEADS_UP, before[:-2]):
         cut = len(before) - 2
     if cut < 0 or before.count("(", 0, cut) > before.count(")", 0, cut):
-        return text, "" if remedy.removeprefix(origin) in text else remedy
+        return text, "" if local in text else remedy
     return text[:cut], origin + text[cut + 2 :]
 
 

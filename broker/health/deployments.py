@@ -7,6 +7,7 @@ Good news expires: what an offline host last reported as served or installed is 
 stays until the host corrects it.
 """
 
+import re
 import shlex
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
@@ -388,6 +389,7 @@ def _describe_ssh(
         state = "expired"
     elif report.serial in revoked:
         state = "revoked"
+    fault, hint = _split_ssh_advice(detail, host)
     return deployments.Deployment(
         host=host,
         kind="ssh",
@@ -397,5 +399,15 @@ def _describe_ssh(
         detail=detail,
         serial=report.serial,
         not_after=not_after,
-        problem=truncate(f"SSH on {host}: {detail}", TEXT_LENGTH_MAX) if detail else "",
+        problem=truncate(f"SSH on {host}: {fault}", TEXT_LENGTH_MAX) if detail else "",
+        hint=hint,
     )
+
+
+def _split_ssh_advice(detail: str, host: str) -> tuple[str, str]:
+    """Separate the hint that ends a host's report, in parentheses, and say where to follow it."""
+    found = re.fullmatch(r"(.+?) \(([^()]*\b(?:sudo|certmesh|ssh-keygen) [^()]+)\)", detail)
+    if found is None:
+        return detail, ""
+    origin = f"on {host}: "
+    return found[1], truncate(origin + found[2].removeprefix(origin), TEXT_LENGTH_MAX)

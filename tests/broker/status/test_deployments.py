@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.services import check_deployments
 from broker.clock import wall_clock_s
-from broker.display.health import name_first_expiring_deployment
+from broker.display import hints
+from broker.display.health import name_first_expiring_deployment, split_remedy
 from broker.errors import NotFoundError
 from broker.health import removal
 from broker.health.rules import ROUTINE_S
@@ -698,3 +699,23 @@ def test_rejoined_host_is_told_the_grant_that_its_service_had(mesh: InProcessMes
         with pytest.raises(NotFoundError) as raised:
             mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer)
         assert f"certmesh cert grant wiki --to {host} --name {name};" in raised.value.hint
+
+
+@pytest.mark.parametrize(
+    ("detail", "remedy"),
+    [
+        ("", "on nas: sudo certmesh ssh enable"),
+        ("sshd is stale (sudo systemctl reload ssh)", "on nas: sudo systemctl reload ssh"),
+        ("no key (as root: ssh-keygen -A)", "on nas: as root: ssh-keygen -A"),
+        ("revoked (on nas: sudo rm key; certmesh up)", "on nas: sudo rm key; sudo certmesh up"),
+        ("cannot write the list (disk full)", "on nas: sudo certmesh doctor"),
+    ],
+)
+def test_remedy_for_ssh_of_another_host_names_that_host(mesh, detail, remedy):
+    certify_host(mesh, "nas", make_ssh_public_key())
+    report_ssh(mesh["nas"], SSHHostReport("failed", detail))
+    mesh.run(6_000)
+    problems = mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    text, action = split_remedy(next(p for p in problems if p.code == "ssh.host_setup"))
+    assert "sudo" not in text
+    assert hints.adapt(action, hints.Shell("sudo ", "--home /srv/ca ", "atlas")) == remedy

@@ -163,7 +163,7 @@ def test_ssh_revoke_names_the_revoked_hosts_that_it_does_not_count(certmesh, rea
 @pytest.mark.parametrize("prefix", ["", "sudo ", "doas "])
 def test_each_command_in_the_hint_for_new_host_keys_suits_the_shell(prefix):
     hint = hints.adapt(NEW_KEYS_HINT.format(host="nas"), hints.Shell(prefix, root_prefix=prefix))
-    assert hint.startswith("on nas, ")
-    commands = hint.partition(": ")[2].split("; ")
+    assert hint.startswith("on nas: ")
+    commands = hint.rpartition(": ")[2].split("; ")
     for command, program in zip(commands, ("rm", "ssh-keygen", "certmesh"), strict=True):
         assert command.startswith(prefix + program)
