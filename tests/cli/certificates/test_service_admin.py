@@ -78,3 +78,12 @@ def test_older_primary_gets_the_label_without_the_host(certmesh, monkeypatch):
     assert NEW in certmesh(*GRANT, "--name", NEW).out
     assert certmesh("cert", "revoke", "db@atlas", "--yes", "--json").body["code"] == "not_found"
     assert certmesh("cert", "revoke", "db@nas", "--yes", "--json").body["changed"]
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_member_revoke_names_the_services_that_end(certmesh):
+    certmesh(*GRANT, "--name", NEW)
+    assert "services: db" in certmesh("member", "revoke", "nas", "--dry-run").err
+    assert "services: db" in certmesh("--yes", "member", "revoke", "nas").err
+    repeated = certmesh("--yes", "member", "revoke", "nas")
+    assert (repeated.status, "services" in repeated.err) == (Exit.OK, False)

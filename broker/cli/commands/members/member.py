@@ -1,10 +1,12 @@
 """`certmesh member`: list, revoke, reinstate and rename members."""
 
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 import click
 
+from broker.cli.api import service_grants
 from broker.cli.commands import enforcement
 from broker.cli.commands.members import replacement, table
 from broker.cli.context import CLIContext
@@ -139,6 +141,7 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
 
     With --wait, exits with status 8 if an online host does not enforce the revocation in time.
     """
+    _note_services(ctx, host)
     if not dry_run:
         ctx.confirm(f"Permanently revoke {host} and all its certificates?", "nothing was revoked")
     api = ctx.create_api_client()
@@ -177,6 +180,18 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
             f"{ctx.format_command('cert revoke FILE')}"
         )
     return status
+
+
+def _note_services(ctx: CLIContext, host: str) -> None:
+    """Name the services that end with a host, because no list shows them afterward."""
+    if ctx.json or ctx.print_request:
+        return
+    with suppress(MeshError):  # the revocation must not depend on this
+        guests = service_grants.list_guests(ctx.create_api_client())
+        if names := [one.label.partition("@")[0] for one in guests if one.owner == host]:
+            ctx.screen.print_note(
+                f"revoking {host} also revokes its services: {abbreviate_list(names, limit=20)}"
+            )
 
 
 def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
