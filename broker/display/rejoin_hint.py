@@ -15,6 +15,12 @@ them.
 """
 NAME_TAKEN_REASON = "another machine is called {host} now"
 """The revocation reason used when an operator enrolled another host under the same name."""
+REVOKED_REASONS = frozenset({Reason.MEMBER_REVOKED, Reason.MEMBER_NAME_TAKEN})
+
+
+def describe_rejection(reason: str) -> str:
+    """Return the state of a host that the mesh rejects. One that a restore lost is not revoked."""
+    return "revoked" if reason in REVOKED_REASONS else "rejected by the mesh"
 
 
 def says_name_is_taken(host: str, text: str) -> bool:

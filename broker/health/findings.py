@@ -11,7 +11,7 @@ from broker.authority.revocation_limits import iter_limit_warnings
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Moment
 from broker.display.duration import format_duration_floor
-from broker.display.rejoin_hint import format_rejoin_hint
+from broker.display.rejoin_hint import describe_rejection, format_rejoin_hint
 from broker.election.phases import Phase
 from broker.enrollment import reusable
 from broker.errors import StorageError
@@ -156,7 +156,7 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
             )
         yield Problem(
             ProblemCode.NODE_REMOVED,
-            f"this host was removed from the mesh and its certificate is rejected: {reason}; to "
+            f"this host is {describe_rejection(rejection.reason)}: {reason}; to "
             f"rejoin: {format_rejoin_hint(node.host, node.membership.member_id, *rejection)}",
         )
     if health.core.storage is not None:

@@ -8,13 +8,13 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from broker.display.rejoin_hint import REVOKED_REASONS
 from broker.health.finding import Finding
 from broker.health.rules import get_rule
 from broker.node.state import NodeState
 from broker.wire.deployments import Deployment
 from broker.wire.problems import Problem
 from broker.wire.problems import ProblemCode as Code
-from broker.wire.reasons import Reason
 
 HINT = "rejoin the mesh"
 _OF_OWN_SERVERS = ("service.", Code.SSH_HOST_SETUP)
@@ -29,7 +29,7 @@ def is_removed(node: NodeState) -> bool:
 def is_revoked(node: NodeState) -> bool:
     """Return whether all of this host's certificates were revoked. No CRL arrives to say so."""
     reason = node.get_membership_rejection().reason
-    return reason in {Reason.MEMBER_REVOKED, Reason.MEMBER_NAME_TAKEN} and is_removed(node)
+    return reason in REVOKED_REASONS and is_removed(node)
 
 
 def correct_hint(entry: Deployment) -> Deployment:

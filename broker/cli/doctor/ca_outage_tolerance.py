@@ -21,9 +21,7 @@ _CRL_PEM_FOOTER = b"-----END X509 CRL-----"
 def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
     """Check the expiry of the certificate, chain and CRL files that services read."""
     if node.status is not None and node.status.node.put_out:
-        yield Finding(
-            NAME, "skip", "this host was removed from the mesh, so its certificate is not accepted"
-        )
+        yield Finding(NAME, "skip", "requires a host that the mesh accepts")
         return
     live, crl_file = node.live_certificate_dir, node.paths.trust / "crl.pem"
     if live is None or not (live / "cert.pem").exists():

@@ -8,7 +8,7 @@ from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.display import standby_text
 from broker.display.formatting import format_count
-from broker.display.rejoin_hint import format_rejoin_hint, is_named_after
+from broker.display.rejoin_hint import describe_rejection, format_rejoin_hint, is_named_after
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
 from broker.text import abbreviate_list
@@ -16,7 +16,7 @@ from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 
 MESH, STANDBY, DISCOVERY = "mesh", "standby", "discovery"
-REMOVED = "this host was removed from the mesh"
+NEEDS_MEMBERSHIP = "requires a host that the mesh accepts"
 
 
 def check_mesh_membership(node: DoctorContext) -> Iterator[Finding]:
@@ -35,7 +35,8 @@ def evaluate_membership(
         rejoin_hint = format_rejoin_hint(
             node.host, node.member_id, node.put_out, node.put_out_reason, format_command
         )
-        yield Finding(MESH, "fail", f"{REMOVED}: {node.put_out}", rejoin_hint)
+        state = describe_rejection(node.put_out_reason)
+        yield Finding(MESH, "fail", f"this host is {state}: {node.put_out}", rejoin_hint)
     if node.held:
         yield Finding(MESH, "fail", node.held)
 
@@ -57,7 +58,7 @@ def check_standby_readiness(ctx: DoctorContext) -> Iterator[Finding]:
         return
     node = ctx.status.node
     if node.put_out:
-        yield Finding(STANDBY, "skip", REMOVED)
+        yield Finding(STANDBY, "skip", NEEDS_MEMBERSHIP)
     elif node.mesh is not None and node.role == "member":
         unreachable = [
             endpoint for endpoint in node.key_holders if not is_mesh_port_reachable(endpoint)
@@ -128,7 +129,7 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
 def check_peer_discovery(node: DoctorContext) -> Iterator[Finding]:
     """Check which nodes mDNS finds and which CA nodes this node can reach."""
     if node.status is not None and node.status.node.put_out:
-        yield Finding(DISCOVERY, "skip", REMOVED)
+        yield Finding(DISCOVERY, "skip", NEEDS_MEMBERSHIP)
         return
     try:
         view = node.call(ListPeers())

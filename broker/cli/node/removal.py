@@ -3,6 +3,7 @@
 from contextlib import suppress
 
 from broker.cli.context import CLIContext
+from broker.display.rejoin_hint import describe_rejection
 from broker.errors import MeshError
 from broker.wire.node import GetNode
 from broker.wire.problems import ProblemCode
@@ -12,9 +13,10 @@ def warn_if_outdated(ctx: CLIContext) -> None:
     with suppress(MeshError, OSError):  # the command's own request reports these
         if ctx.print_request or ctx.node_option or not ctx.paths.authority.exists():
             return
-        if ctx.create_api_client().call(GetNode()).put_out:
+        node = ctx.create_api_client().call(GetNode())
+        if node.put_out:
             ctx.screen.warn(
                 ProblemCode.NODE_REMOVED,
-                "this host was removed from the mesh, so its records are out of date and lack "
-                "later revocations; run this command on the current primary",
+                f"this host is {describe_rejection(node.put_out_reason)}, so its records are out "
+                "of date and lack later revocations; run this command on the current primary",
             )

@@ -73,7 +73,7 @@ def test_restored_primary_and_host_that_joined_after_the_backup_both_show_a_warn
     assert reach.ssh.lacking == reach.ssh_clients.lacking == ("dune",)
     assert not any("invite create cedar" in text for text in get_node_status(atlas).warnings)
     warning = get_node_status(mesh["dune"]).warnings[0]
-    assert "this host was removed from the mesh" in warning
+    assert "this host is rejected by the mesh" in warning
     assert "certmesh invite create dune --rejoin" in warning
     assert "certmesh join --again" in warning
     mesh["dune"].down = True

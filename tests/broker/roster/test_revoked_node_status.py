@@ -56,7 +56,7 @@ def test_first_status_warning_of_revoked_node_explains_how_to_rejoin(mesh: InPro
     view = get_node_status(mesh["cedar"])
     assert "another host called cedar was enrolled before it, on birch" in view.node.put_out
     assert view.node.put_out_reason == "member.name_taken"
-    assert view.warnings[0].startswith("this host was removed from the mesh")
+    assert view.warnings[0].startswith("this host is revoked")
     name = f"cedar-{view.node.member_id[:4]}"
     assert f"on the primary, run certmesh invite create {name}," in view.warnings[0]
     assert f"certmesh join --again --node-name {name} INVITE" in view.warnings[0]

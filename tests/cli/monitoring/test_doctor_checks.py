@@ -310,7 +310,7 @@ def test_membership_check_fails_for_revoked_node() -> None:
     (found,) = failover.evaluate_membership(out, "certmesh {}".format)
     assert (found.state, found.detail) == (
         "fail",
-        "this host was removed from the mesh: dune was revoked",
+        "this host is rejected by the mesh: dune was revoked",
     )
     assert found.hint.endswith("on this host: certmesh join --again INVITE")
 

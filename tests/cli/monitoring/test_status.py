@@ -75,15 +75,13 @@ def test_status_output_for_mesh_with_standby(console: FakeConsole, certmesh: Cer
 def test_revoked_former_primary_is_not_shown_as_primary(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    warning = (
-        "this host was removed from the mesh and its certificate is rejected: atlas was revoked"
-    )
+    warning = "this host is rejected by the mesh: atlas was revoked"
     console.answer(*STATUS, status(node=node(put_out="atlas was revoked"), warnings=(warning,)))
     first, second, *_ = certmesh("status", "-v").out.splitlines()
     assert first == (
-        "mesh home   this host was removed from the mesh; showing the last known state (term 3)"
+        "mesh home   this host is rejected by the mesh; showing the last known state (term 3)"
     )
-    assert second.startswith("this host   atlas  removed (was primary)   certificate rejected")
+    assert second.startswith("this host   atlas  (was primary)   certificate rejected")
     console.answer("GET", "/v1/status?limit=1", status(node=node(put_out="atlas was revoked")))
     assert certmesh("--timeout", "100ms", "status", "--wait", "primary").status == Exit.WAITING
 

@@ -73,7 +73,7 @@ def test_host_enrolled_after_backup_is_reported_and_can_rejoin(
         return text in runbook_runner.run_command_unchecked(machine, "certmesh", "status").stdout
 
     eventually(lambda: status_contains("new", "invite create cedar"), within_s=90)
-    eventually(lambda: status_contains("cedar", "was removed from the mesh"), within_s=60)
+    eventually(lambda: status_contains("cedar", "is rejected by the mesh"), within_s=60)
     runbook_runner.run_scenario("outside")
     runbook_runner.wait_until_machine_is_healthy("new")
 

@@ -117,7 +117,7 @@ def test_outage_timeline_uses_expiry_of_served_certificate() -> None:
         ({"node": node(ca="locked")}, "bad", "The CA is locked"),
         ({"node": node(storage="disk full")}, "bad", "atlas cannot write"),
         ({"node": node(role="standby", phase="suspecting")}, "bad", "The primary is not"),
-        ({"node": node(put_out="atlas was revoked")}, "bad", "This host was removed"),
+        ({"node": node(put_out="atlas was revoked")}, "bad", "This host is rejected"),
         (
             {"survives_until": NOW, "outage": sample_outage_view(ends_first="revocation list")},
             "bad",

@@ -14,6 +14,7 @@ from broker.display.health import (
     get_primary_unresponsive_duration_s,
     name_first_expiring_deployment,
 )
+from broker.display.rejoin_hint import describe_rejection
 from broker.display.standby_text import get_state_word, list_standbys, list_unready_standbys
 from broker.display.vocabulary import Tone
 from broker.wire.audit import AuditLogEntry
@@ -69,7 +70,7 @@ def _describe_current_outage(status: StatusView, tick_ms: int) -> StatusHeadline
     """Describe a problem that stops the CA or a host from working right now."""
     node, until = status.node, status.survives_until
     if node.put_out:
-        text = "This host was removed from the mesh."
+        text = f"This host is {describe_rejection(node.put_out_reason)}."
         return StatusHeadline(text, "bad", f"{node.put_out}.")
     if until is not None and until <= status.now:
         if deployment := name_first_expiring_deployment(status):

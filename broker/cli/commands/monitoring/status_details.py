@@ -10,6 +10,7 @@ from broker.display.health import (
     list_reported_problems,
     name_first_expiring_deployment,
 )
+from broker.display.rejoin_hint import describe_rejection
 from broker.wire.node import OutageToleranceView, StatusView
 from broker.wire.problems import ProblemCode
 
@@ -29,18 +30,10 @@ def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[st
     assert mesh is not None
     if node.put_out:
         # A revoked node's ledger is stale, so it cannot tell which node is the primary now.
+        state, term = describe_rejection(node.put_out_reason), _format_election_term(view)
         return [
-            (
-                f"mesh {mesh.name}",
-                (
-                    "this host was removed from the mesh; showing the last known state "
-                    f"({_format_election_term(view)})"
-                ),
-            ),
-            (
-                "this host",
-                f"{node.host}  removed (was {node.role})   {describe_own_certificate(view)}",
-            ),
+            (f"mesh {mesh.name}", f"this host is {state}; showing the last known state ({term})"),
+            ("this host", f"{node.host}  (was {node.role})   {describe_own_certificate(view)}"),
             ("continuity", _describe_ca_outage_tolerance(view)),
         ]
     primary = mesh.primary.host if mesh.primary else "unknown"
@@ -116,7 +109,7 @@ def describe_own_certificate(view: StatusView) -> str:
 def _describe_ca_outage_tolerance(view: StatusView) -> str:
     """Describe how long certificates stay valid if the CA goes offline."""
     if view.node.put_out:
-        return "none: this host was removed from the mesh"
+        return f"none: this host is {describe_rejection(view.node.put_out_reason)}"
     if view.survives_until is None:
         return "unknown until hosts have certificates"
     many, budget, first = (

@@ -10,6 +10,7 @@ from broker.cli.terminal.output import Screen
 from broker.display import health, services, survival, vocabulary
 from broker.display.duration import format_duration, format_time_left
 from broker.display.formatting import format_expiry
+from broker.display.rejoin_hint import describe_rejection
 from broker.errors import MeshError
 from broker.host import service_files
 from broker.text import abbreviate_list
@@ -55,7 +56,8 @@ def _print_row(screen: Screen, label: str, text: str) -> None:
 def _describe_role(view: StatusView, primary: str) -> str:
     node = view.node
     if node.put_out:
-        return f"{node.host} was removed from the mesh; showing the last known state"
+        state = describe_rejection(node.put_out_reason)
+        return f"{node.host} is {state}; showing the last known state"
     if node.role == "primary" and node.phase == "pending":
         return f"{node.host} is the primary by its own records, but is not serving as the CA"
     if node.role == "primary":
