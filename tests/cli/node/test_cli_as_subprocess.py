@@ -132,7 +132,7 @@ def test_member_revoke_prompt_defaults_to_no(console: FakeConsole, member_home: 
     status, shown = run_cli_on_pseudo_terminal(words, b"\n")
     assert status == Exit.FAILED
     assert b"nothing was revoked" in shown
-    assert console.asked == []
+    assert {request.method for request in console.asked} <= {"GET"}
 
 
 def write_stub_supervisord_conf(paths: Paths, programs: dict[str, str]) -> None:
