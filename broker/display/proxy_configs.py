@@ -7,7 +7,7 @@ nginx is told to pass WebSockets and large uploads, as the others do by default.
 upgrade, because requests inside an h2c tunnel would not be checked.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from string import Template
 
 _CADDY = """\
@@ -65,7 +65,7 @@ tls:
 _NGINX = """\
 # nginx must read this after your other sites, or it could become the port's default_server.
 # On Debian, save it as /etc/nginx/sites-enabled/zz-$name.conf.
-# Remove any other server block for this name and port, because it would not be protected.
+# Any other server block for this name, also on port 80, is not protected. Remove or redirect it.
 server {
 $listen
     server_name $name;
@@ -152,13 +152,12 @@ def render(
     check: str,
     permitted: Sequence[str],
     is_public: bool = False,
-    bound: Iterable[str] = (),
+    endpoints: Sequence[str] = (),
 ) -> str:
     """Return the configuration of one site. The caller has validated every value.
 
-    `bound` has each ADDRESS:PORT that already listens, where nginx needs the site too.
+    `endpoints` are the arguments of nginx's `listen` lines, if the port alone is not enough.
     """
-    sockets = sorted({one.removeprefix("0.0.0.0:") for one in bound})
     template = TEMPLATES[proxy]
     for private, public in _PUBLIC_EDITS[proxy].items() if is_public else ():
         template = template.replace(private, public)
@@ -166,7 +165,7 @@ def render(
         name=name,
         key=name.replace(".", "-"),
         port=port,
-        listen="\n".join(f"    listen {one} ssl;" for one in sockets or [str(port)]),
+        listen="\n".join(f"    listen {one} ssl;" for one in endpoints or [str(port)]),
         directory=get_certificate_directory(name, is_public=is_public),
         backend=backend,
         check=check,

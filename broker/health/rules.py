@@ -265,6 +265,7 @@ COMMAND_WARNINGS = frozenset(
         Code.CA_CONSTRAINTS_CRITICAL,
         Code.CA_KEY_EXPOSED,
         Code.CA_NOT_CROSS_SIGNED,
+        Code.CHECK_AVOIDABLE,
         Code.CHECK_DISABLED,
         Code.CHECK_EXPOSED,
         Code.COMMAND_UNDO_FAILED,

@@ -118,6 +118,8 @@ class ProblemCode(StrEnum):
     CERTIFICATE_UNUSABLE = "certificate.unusable"
     """This node has no intact certificate."""
 
+    CHECK_AVOIDABLE = "check.avoidable"
+    """Clients may reach a protected application on another port, without a certificate."""
     CHECK_BYPASSED = "check.bypassed"
     """A site in `check.sites` admits a revoked certificate."""
     CHECK_DISABLED = "check.disabled"

@@ -1,5 +1,6 @@
 """`cert add --for` prints a whole sample only where it cannot disturb the server."""
 
+import re
 import socket
 import subprocess
 from ipaddress import ip_address
@@ -197,3 +198,22 @@ def test_proxmox_replaces_the_owners_files_only_after_saving_them(tmp_path, own)
 def test_advice_keeps_the_default_site_of_a_port_in_use(instruct, program, site, warns):
     step = {"nginx": "default_server", "apache": "zz-web.conf"}[program]
     assert (step in instruct(program, site).advice) == warns
+
+
+@pytest.mark.parametrize(
+    ("site", "sockets", "expected"),
+    [
+        ("listen 80; server_name wiki.lan;", [], ["443"]),
+        ("listen 192.0.2.1:443 ssl;", ["192.0.2.1"], ["192.0.2.1:443"]),
+        ("listen *:443 ssl; listen 192.0.2.1:443 ssl;", ["0.0.0.0"], ["192.0.2.1:443", "443"]),  # noqa: S104
+        (
+            "listen 443;\nlisten [::]:443; # listen a:443;\nlisten 4430;",
+            [],
+            ["443", "[::]:443"],
+        ),
+        (None, ["2001:db8::1"], ["[2001:db8::1]:443"]),
+    ],
+)
+def test_nginx_site_listens_where_the_other_sites_do(instruct, bound, site, sockets, expected):
+    bound += map(ip_address, sockets)
+    assert re.findall(r'"listen (\S+) ssl;"', instruct("nginx", site).advice) == expected

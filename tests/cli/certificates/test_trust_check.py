@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.commands.certificates import shared_port
 from broker.display import proxy_configs
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.exit_codes import Exit
@@ -128,5 +129,19 @@ def test_no_site_is_printed_for_a_port_that_serves_plain_http(
 
 def test_nginx_site_listens_wherever_the_port_does():
     site = {"name": "a.lan", "port": 443, "backend": "b", "check": "c", "permitted": ()}
-    text = proxy_configs.render("nginx", **site, bound=("[::]:443", "192.0.2.1:443"))
+    text = proxy_configs.render("nginx", **site, endpoints=("192.0.2.1:443", "[::]:443"))
     assert "{\n    listen 192.0.2.1:443 ssl;\n    listen [::]:443 ssl;\n    server_name" in text
+
+
+@pytest.mark.parametrize(("is_exposed", "count"), [(False, 0), (True, 1)])
+@pytest.mark.parametrize("way", ["backend", "http"])
+@pytest.mark.usefixtures("member_home")
+def test_way_around_the_proxy_is_reported(certmesh, monkeypatch, way, is_exposed, count):
+    with proxies.running_backend() as port:
+        backend = port if way == "backend" else 2
+        options = ("--site", "photos.home.arpa:1", "--backend", str(backend))
+        monkeypatch.setattr(shared_port, "HTTP_PORT", port if way == "http" else 3)
+        if is_exposed:  # the test listens only on loopback, so its address stands in for the LAN's
+            monkeypatch.setattr(shared_port, "_list_exposed", shared_port._list_addresses)
+        body = certmesh(*CHECK, "--for", "caddy", *options, "--json").body
+    assert [one["code"] for one in body.get("problems", ())] == ["check.avoidable"] * count

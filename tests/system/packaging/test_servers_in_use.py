@@ -110,6 +110,17 @@ EXTEND_BIND = """
 sed -i "s,bind :443 ssl.*,& $(cat /srv/settings)," /etc/haproxy/haproxy.cfg
 systemctl reload $unit
 """
+ADD_BLOCK = """
+cat >>/etc/nginx/sites-enabled/old <<EOF
+server {
+    $(grep -o '"listen [^"]*"' /srv/advice | tr -d '"')
+    $(cat /srv/settings)
+    server_name $name;
+    $(grep -E 'root|auth_basic' /etc/nginx/sites-enabled/old)
+}
+EOF
+systemctl reload $unit
+"""
 ADD_LISTENER = """
 echo 'listener 8883' | cat - /srv/settings >>/etc/mosquitto/conf.d/old.conf
 systemctl restart $unit
@@ -204,6 +215,9 @@ SERVERS = {
         OLD_HTTPS,
         NEW_HTTPS,
         COPY_SITE.format(file="/etc/nginx/sites-enabled/old"),
+    ),
+    "nginx-lan": Server(
+        "nginx", NGINX.format(listen=f"{ADDRESS}:443 ssl"), OLD_HTTPS, NEW_HTTPS, ADD_BLOCK
     ),
     "apache-80": Server(
         "apache", APACHE.format(port=80, tls="", toggle="a2dismod"), OLD_HTTP, PLACEHOLDER
@@ -316,6 +330,7 @@ def test_old_site_is_unchanged_and_protected_after_the_printed_steps(site, lapto
     assert printed.startswith("sudo ") != bool(server.edit), (done.stdout, done.stderr)
     if server.edit:
         site.write("/srv/settings", printed)
+        site.write("/srv/advice", done.stderr)
         site.shell(f"name={name} unit={server.unit}\n{server.edit}")
     else:
         site.shell(printed)

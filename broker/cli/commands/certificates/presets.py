@@ -113,12 +113,14 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return a sample if it cannot disturb this server, and otherwise only the settings."""
         dns_names = [n for n in names if is_dns_name(n.removeprefix("*."))] or [config.label]
         port = parse_tls_probe_target(config.probes[0]).port
+        endpoints = server_config.list_nginx_endpoints(Path(self.config_file), port)
         values = {
             "label": config.label,
             "directory": config.place,
             "unit": config.unit or self.unit,
             "config_dir": self.config_dir,
             "port": port,
+            "listen": ", ".join(f'"listen {one} ssl;"' for one in endpoints),
             "name": next(filter(is_dns_name, dns_names), config.label),
             "names": " ".join(dns_names),
             "ipv6": self.ipv6.format(port=port) if listeners.has_ipv6_loopback() else "",

@@ -7,8 +7,12 @@ then prints the certificate settings instead of a whole sample.
 import glob
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+from broker.host import listeners
+from broker.settings.advertised_addresses import join_host_port
 
 FILES_MAX, FILE_BYTES_MAX = 2_000, 4 << 20
 _COMMENT = re.compile(r"(?:^|(?<=[\s;]))#.*")
@@ -67,3 +71,19 @@ def build_name_pattern(names: Sequence[str]) -> str:
         forms.append(re.escape(name).replace(r"\*", r"[\w.-]+"))
         forms += (rf"\*?\.{re.escape('.'.join(labels[i:]))}" for i in range(len(labels)))
     return rf"(?<![\w.*/@-])(?:{'|'.join(forms)})(?![\w.-])"
+
+
+def list_nginx_endpoints(config_file: Path, port: int) -> list[str]:
+    """Return the first argument of each `listen` line that a new nginx site on this port needs.
+
+    nginx ignores `listen 443` at an address that another site names. Its sockets do not show such
+    an address beside the wildcard, so they count only if the configuration has no answer.
+    """
+    found: list[str] = []
+    pattern = rf"""\blisten\s+["']?((?:[\w.*-]+:|\[[\w:.]+\]:)?{port})(?=[\s;"'])"""
+    with suppress(OSError):
+        for file in read(config_file):
+            found += re.findall(pattern, file.text)
+    found = found or [join_host_port(str(one), port) for one in listeners.list_addresses(port)]
+    endpoints = {one.removeprefix("0.0.0.0:").removeprefix("*:") for one in found}
+    return sorted(endpoints) or [str(port)]

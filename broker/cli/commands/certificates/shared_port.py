@@ -1,15 +1,36 @@
-"""Find out whether a site that requires client certificates would break others on its port."""
+"""Find the listeners that a site with client certificates would break, or that go around it."""
 
 import http.client
 import ssl
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from http import HTTPStatus
 
 from broker.host import addresses, listeners
-from broker.settings.advertised_addresses import join_host_port
+from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.settings.validation import is_loopback
 
 ADDRESSES_MAX = 8
+HTTP_PORT = 80
 TIMEOUT_S = 5.0
+
+
+def find_ways_around(name: str, port: int, backend: str | None) -> Iterator[str]:
+    """Describe how clients on the network may reach a site without passing its proxy."""
+    host, backend_port = split_host_and_port(backend) if backend else ("", 0)
+    if is_loopback(host) and (exposed := _list_exposed(backend_port)):
+        yield (
+            f"the application also listens on {join_host_port(exposed[0], backend_port)}, where "
+            "clients need no certificate; make it listen only on loopback"
+        )
+    for address in _list_exposed(HTTP_PORT) if HTTP_PORT not in {port, backend_port} else ():
+        connection = http.client.HTTPConnection(address, HTTP_PORT, timeout=TIMEOUT_S)
+        if _fetch_status(connection, {"Host": name}) == HTTPStatus.OK:
+            yield (
+                f"http://{name} answers without a client certificate; if that is this site, "
+                f"remove it from port {HTTP_PORT}, or redirect it to HTTPS"
+            )
+            return
 
 
 def find_harm(proxy: str, port: int) -> str:
@@ -42,9 +63,15 @@ def _list_addresses(port: int) -> list[str]:
     return list(dict.fromkeys(found))[:ADDRESSES_MAX]
 
 
-def _fetch_status(connection: http.client.HTTPConnection) -> int | None:
+def _list_exposed(port: int) -> list[str]:
+    return [address for address in _list_addresses(port) if not is_loopback(address)]
+
+
+def _fetch_status(
+    connection: http.client.HTTPConnection, headers: Mapping[str, str] | None = None
+) -> int | None:
     with suppress(OSError, http.client.HTTPException), closing(connection):
-        connection.request("HEAD", "/")
+        connection.request("HEAD", "/", headers=headers or {})
         with connection.getresponse() as response:
             return response.status
     return None

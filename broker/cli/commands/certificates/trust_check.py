@@ -5,11 +5,12 @@ import re
 import sys
 from contextlib import closing
 from itertools import count
+from pathlib import Path
 
 import click
 import msgspec
 
-from broker.cli.commands.certificates import shared_port
+from broker.cli.commands.certificates import server_config, shared_port
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
@@ -21,7 +22,6 @@ from broker.errors import ConflictError
 from broker.host import listeners
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
-from broker.settings.advertised_addresses import join_host_port
 from broker.settings.validation import is_loopback
 from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
@@ -29,6 +29,7 @@ from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 
 DEFAULT_ADDRESS = "127.0.0.1:7649"
 EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
+NGINX_CONFIG = Path("/etc/nginx/nginx.conf")
 OTHER_PORT = 8443
 OPEN_TIMEOUT_MS = 10_000
 ANSWER_TIMEOUT_S = 5.0
@@ -128,10 +129,7 @@ def check(
             backend=upstream,
             check=_get_address_for_proxy(address or DEFAULT_ADDRESS),
             permitted=permitted,
-            bound=[
-                join_host_port(str(one), target.port)
-                for one in listeners.list_addresses(target.port)
-            ],
+            endpoints=server_config.list_nginx_endpoints(NGINX_CONFIG, target.port),
             is_public=is_public,
         )
     sites = ctx.settings.check.sites
@@ -147,6 +145,9 @@ def check(
         rows += [("site", each.removeprefix("tcp://")) for each in sites]
         ctx.screen.print_label_value_pairs(rows)
     _print_warnings(ctx, result, enable=enable)
+    ways = shared_port.find_ways_around(target.host, target.port, backend and upstream)
+    for way in ways if site else ():
+        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, target.host)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
     if address and not is_serving and (is_starting or not enable):
         ctx.screen.warn(
