@@ -310,6 +310,9 @@ def _describe_service(
     label = shlex.quote(report.label)
     command = "list" if state == "waiting" else f"renew {label}"
     hint = f"certmesh cert {command}, on {host}"
+    if state == "stale":
+        files = report.place or "the service's files"
+        hint = f"on {host}, check that the server reads {files}, then run certmesh cert {command}"
     if state == "waiting" and deployments.is_service_down(report):
         hint = (
             f"start it on {host}, or look in its log if it is running; if its port has changed, "

@@ -144,8 +144,8 @@ class Report:
         self._parts["former_hosts"] = hosts
         if hosts and not self._ctx.json:
             self._ctx.screen.line(
-                f"not counted: the former {abbreviate_list(hosts)}; a revoked or replaced machine "
-                "admits clients that are revoked later, until you switch it off or re-enroll it"
+                f"not counted: revoked or replaced machines ({abbreviate_list(hosts)}); one that "
+                "still runs and has not joined again admits clients that were revoked later"
             )
 
     def _has_dashboard_grant(self, name: str) -> bool:

@@ -39,9 +39,8 @@ def check_health(node: DoctorContext) -> Iterator[Finding]:
         check = "deployments" if problem.text in of_deployments else CHECK_BY_CODE.get(problem.code)
         if problem.node or check not in node.settled_checks:
             detail = problem.text.removesuffix(f": {problem.remedy}")
-            yield Finding(
-                NAME, "fail" if problem.severity == "error" else "warn", detail, problem.remedy
-            )
+            hint = "" if problem.remedy == "certmesh doctor" else problem.remedy
+            yield Finding(NAME, "fail" if problem.severity == "error" else "warn", detail, hint)
     if caveat := health.describe_unknown_mesh(view):
         yield Finding(NAME, "skip", caveat)
     elif not problems:

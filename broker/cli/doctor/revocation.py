@@ -29,6 +29,7 @@ CRL_STATE_MESSAGES: dict[CRLState, tuple[State, str]] = {
     "open": ("skip", "does not request a client certificate"),
     "silent": ("skip", "is not responding"),
 }
+CONFIG_COMMAND = "`certmesh trust check --for PROXY --site {site} --backend PORT --allow NAME`"
 SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
     "newest": ("ok", "enforces the newest CRL", ""),
     "old": (
@@ -40,15 +41,15 @@ SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
         "fail",
         "accepts a revoked certificate",
         (
-            "give the proxy the configuration from `certmesh trust check --for PROXY` in place of "
-            "any other for this name, on every address, and reload it; if the site is gone, "
-            "remove it from check.sites"
+            f"give the proxy the configuration from {CONFIG_COMMAND} in place of any other for "
+            "this name, on every address, and reload it; if the site is gone, remove it from "
+            "check.sites"
         ),
     ),
     "shut": (
         "warn",
         "fails or refuses without a verdict from the revocation check",
-        "compare the proxy's configuration with `certmesh trust check --for PROXY`; see its log",
+        f"compare the proxy's configuration with {CONFIG_COMMAND}; see its log",
     ),
     "silent": ("warn", "is not responding", "start the proxy, or remove it from check.sites"),
 }
@@ -120,7 +121,8 @@ def evaluate_crl_probes(
         state, message, hint = SITE_FINDINGS[site.has]
         if is_inconclusive and site.has == "old":
             state, message, hint = "skip", INCONCLUSIVE, ""
-        yield Finding(NAME, state, f"{site.target.removeprefix('tcp://')} {message}", hint)
+        name = site.target.removeprefix("tcp://")
+        yield Finding(NAME, state, f"{name} {message}", hint.format(site=name))
 
 
 def _evaluate_crl_probe(probe: CRLProbeResult, hooks_without_crl_event: list[str]) -> Finding:

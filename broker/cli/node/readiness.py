@@ -97,7 +97,7 @@ def _check_readiness_via_api(
         # The ports stay closed until the operator intervenes, so report the reason instead of
         # waiting.
         raise UnavailableError(
-            f"the processes are running, but {node.host} is not accepting connections: {node.held}"
+            f"the processes are running, but {node.host} is not serving as the CA: {node.held}"
         )
     if gateway is not None and closed_ports:
         return NodeReadiness(f"the mesh port {closed_ports[0]}", len(programs), locked, gateway.log)

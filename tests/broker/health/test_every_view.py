@@ -78,7 +78,8 @@ def test_problem_shows_in_every_view(
         settled_checks=set(),
     )
     [line] = CHECKS["health"](cast("Any", doctor))
-    assert (line.state, line.detail, line.hint) == ("fail" if is_error else "warn", text, remedy)
+    hint = "" if remedy == "certmesh doctor" else remedy  # doctor does not refer to itself
+    assert (line.state, line.detail, line.hint) == ("fail" if is_error else "warn", text, hint)
 
     readings = atlas.ask(Service.CONSOLE, GetMetrics(), MetricsView).readings
     values = {(sample.metric, *sample.labels): sample.value for sample in readings}

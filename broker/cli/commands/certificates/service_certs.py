@@ -408,7 +408,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
         ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
         if emptied:
             ctx.screen.line(f"deleted its files in {emptied}")
-            ctx.screen.print_note("the server will not restart while its settings name these files")
+            ctx.screen.print_note("if the server's settings still name them, it will not restart")
         elif config is not None and config.place:
             ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
         if was_issued and not revoke:

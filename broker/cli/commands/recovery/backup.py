@@ -261,6 +261,7 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
     for steps in info.services:
         screen.line(f"  {format_step(steps.grant)}")
         screen.line(f"  {format_step(steps.deploy)}")
+    screen.line("also repeat `ssh enable`, `trust check --enable` and `hook add` if it used them")
 
 
 def _describe_backup_contents(info: RestoreResult) -> str:
