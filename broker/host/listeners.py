@@ -25,6 +25,14 @@ def list_addresses(port: int) -> list[IPv4Address | IPv6Address]:
     return sorted(found, key=lambda address: (address.version, address.packed))
 
 
+def choose_address(port: int, usual: str) -> str:
+    """Return the address at which to reach a port: `usual`, unless it listens only elsewhere."""
+    bound = list_addresses(port)
+    if not bound or any(each.is_unspecified or str(each) == usual for each in bound):
+        return usual
+    return str(bound[0])
+
+
 def has_ipv6_loopback() -> bool:
     """Return whether a program can listen on ::1."""
     try:

@@ -1,5 +1,6 @@
 """`trust check`, and what `guest revoke` reports about the nodes that run the check."""
 
+from ipaddress import ip_address
 from pathlib import Path
 
 import msgspec
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands.certificates import shared_port
 from broker.display import proxy_configs
+from broker.host import listeners
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -145,3 +147,15 @@ def test_way_around_the_proxy_is_reported(certmesh, monkeypatch, way, is_exposed
             monkeypatch.setattr(shared_port, "_list_exposed", shared_port._list_addresses)
         body = certmesh(*CHECK, "--for", "caddy", *options, "--json").body
     assert [one["code"] for one in body.get("problems", ())] == ["check.avoidable"] * count
+
+
+@pytest.mark.parametrize(
+    ("bound", "probe"),
+    [("::", "443"), ("127.0.0.9", "127.0.0.9:443"), ("::1", "'[::1]:443'")],
+)
+@pytest.mark.usefixtures("member_home")
+def test_suggested_probe_is_where_the_proxy_listens(certmesh, monkeypatch, bound, probe):
+    sockets = {443: [ip_address(bound)]}
+    monkeypatch.setattr(listeners, "list_addresses", lambda port: sockets.get(port, []))
+    done = certmesh("--yes", *CHECK, "--for", "nginx", "--site", "photos.home.arpa")
+    assert f" --probe {probe}\n" in done.err

@@ -102,10 +102,10 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def _choose_probe(self) -> str:
         """Return the usual target, or the address of a server that does not listen on loopback."""
         target = parse_tls_probe_target(self.probe)
-        bound = [] if target.is_loopback_only else listeners.list_addresses(target.port)
-        if not bound or any(each.is_unspecified or str(each) == target.host for each in bound):
+        host = listeners.choose_address(target.port, target.host)
+        if target.is_loopback_only or host == target.host:
             return self.probe
-        return msgspec.structs.replace(target, host=str(bound[0])).url
+        return msgspec.structs.replace(target, host=host).url
 
     def build_instructions(
         self, config: ServiceCertificateConfig, names: Sequence[str]

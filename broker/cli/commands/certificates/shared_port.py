@@ -25,7 +25,7 @@ def find_ways_around(name: str, port: int, backend: str | None) -> Iterator[str]
         )
     for address in _list_exposed(HTTP_PORT) if HTTP_PORT not in {port, backend_port} else ():
         connection = http.client.HTTPConnection(address, HTTP_PORT, timeout=TIMEOUT_S)
-        if _fetch_status(connection, {"Host": name}) == HTTPStatus.OK:
+        if _fetch_status(connection, {"Host": name}) in {HTTPStatus.OK, HTTPStatus.UNAUTHORIZED}:
             yield (
                 f"http://{name} answers without a client certificate; if that is this site, "
                 f"remove it from port {HTTP_PORT}, or redirect it to HTTPS"

@@ -2,6 +2,7 @@
 
 import http.client
 import re
+import shlex
 import sys
 from contextlib import closing
 from itertools import count
@@ -246,8 +247,10 @@ def _print_certificate_step(
         ctx.screen.print_note(f"to deliver the CA certificates that verify clients: {add}")
         ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
     else:
+        host = listeners.choose_address(site.port, "127.0.0.1")
+        probe = advertised_addresses.join_host_port(host, site.port).removeprefix("127.0.0.1:")
         add = ctx.format_command(
-            f"cert add {label} --name {site.host} {options} --probe {site.port}"
+            f"cert add {label} --name {site.host} {options} --probe {shlex.quote(probe)}"
         )
         ctx.screen.print_note(f"if the site has no certificate yet: {add}")
         ctx.screen.print_note("if it has one from a public CA, add --public to keep that")
