@@ -75,8 +75,8 @@ def report_features(sharing: SharingState, now_ms: Millis) -> tuple[FeatureRepor
 def is_settled(sharing: SharingState) -> bool:
     """Return whether exactly the needed workers are running, all with the current settings."""
     processes = sharing.processes
-    if not processes.programs:
-        return True
+    if not processes.programs:  # the watchdog has not reported yet, and restarts them when it has
+        return not any(apply.iter_outdated_workers(sharing))
     needed = processes.list_needed_programs()
     services = {service for name in sharing.changed for service in shared.FEATURES[name].programs}
     for service in services - {Service.VALIDATOR}:  # it also runs for guest probes

@@ -9,6 +9,7 @@ import pytest
 from broker.errors import ConflictError, ForbiddenError, SettingsError
 from broker.policy.renewal_schedule import Backoff
 from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY
+from broker.runtime import restart_backoff
 from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
 from broker.wire.base import Ack
@@ -331,3 +332,21 @@ def test_files_of_an_earlier_state_are_corrected_at_startup(mesh: InProcessMesh)
         )
         atlas.tick()
         assert (get_settings(atlas).listen.acme, get_settings(atlas).acme.mode) == ("", "open")
+
+
+def test_change_before_the_watchdogs_first_report_is_not_settled(mesh: RolloverMesh) -> None:
+    atlas = mesh["atlas"]
+
+    def start_worker() -> None:
+        checksums = restart_backoff.compute_settings_section_checksums(get_settings(atlas))
+        history = restart_backoff.ProcessStartHistory(atlas.broker.paths.home)
+        history.save_last_start("acme", restart_backoff.ProcessStartRecord(0, settings=checksums))
+        atlas.broker.register_worker(Service.ACME)
+
+    def is_settled() -> bool:
+        return atlas.ask(Service.CONSOLE, ReloadSettings(), SharedSettingsView).is_settled
+
+    start_worker()
+    assert is_settled()
+    share(atlas, ACME)
+    assert not is_settled()
