@@ -21,7 +21,7 @@ def describe(host: str, sharing: RootKeySharing) -> str:
 def advise(host: str, sharing: RootKeySharing) -> str:
     """Return what keeps an unshared root key from being lost, or gets it back."""
     if host and sharing == "undecided":
-        return f"{SHARE_COMMAND}, on {host} (or add --decline)"
+        return f"with all key holders upgraded, run {SHARE_COMMAND}, on {host} (or add --decline)"
     if host:
         return f"keep a backup of {host} on another machine"
     if sharing in {"undecided", "declined"}:

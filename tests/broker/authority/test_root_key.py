@@ -135,7 +135,7 @@ def test_backup_of_a_standby_has_the_root_key(mesh: InProcessMesh) -> None:
 def test_unshared_key_is_reported_before_and_after_its_loss(old_mesh: InProcessMesh) -> None:
     birch = old_mesh["birch"]
     assert (locate(birch), drill(birch)) == ("atlas", "warn")
-    assert "share-root-key, on atlas" in remind(birch)
+    assert "key holders upgraded, run certmesh ca share-root-key, on atlas" in remind(birch)
     replace_primary(old_mesh, "atlas", "birch", 9)
     assert (locate(birch), locate(old_mesh["atlas"]), drill(birch)) == ("", "", "warn")
     assert "share-root-key --backup" in remind(birch)
