@@ -193,7 +193,7 @@ def _make_pending_error(
     shared = next((f"; {one.describe()}" for one in sharings if one.needs_consent), "")
     command = f"approval approve {short_id(request.approval_id)}{' --share' if shared else ''}"
     return errors.ApprovalPendingError(
-        f"service {request.host} on {request.source} is waiting for approval of {names}{shared}",
+        f"the request of service {request.host} for {names} needs approval{shared}",
         hint=f"on the CA: certmesh {command}",
     )
 

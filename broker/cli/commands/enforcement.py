@@ -144,8 +144,9 @@ class Report:
         self._parts["former_hosts"] = hosts
         if hosts and not self._ctx.json:
             self._ctx.screen.line(
-                f"not counted: revoked or replaced machines ({abbreviate_list(hosts)}); one that "
-                "still runs and has not joined again admits clients that were revoked later"
+                f"not counted: the revoked or replaced installations on {abbreviate_list(hosts)}; "
+                "one that still runs admits clients that were revoked later (a host that has "
+                "joined again is counted)"
             )
 
     def _has_dashboard_grant(self, name: str) -> bool:
