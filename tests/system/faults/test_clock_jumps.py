@@ -54,7 +54,7 @@ def test_large_clock_jump_blocks_issuance_until_corrected(
 ) -> None:
     """The clock jumps repeatedly, as with a broken time source.
 
-    No certificate is issued and no process exits (covers faults 19, 20, guarantee P13).
+    No certificate is issued meanwhile and no process exits (covers faults 19, 20, guarantee P13).
     """
     node, clock = node_and_clock
     pids, issued = node.get_program_pids(), _count_issued_certificates(node)
@@ -64,9 +64,10 @@ def test_large_clock_jump_blocks_issuance_until_corrected(
         refused = node.run("cert", "renew")
         assert refused.returncode != 0, refused.stdout
         assert "Traceback" not in refused.stderr + node.log("broker")
+        assert _count_issued_certificates(node) == issued
+    # A renewal that began under the wrong clock may be signed once the clock is right.
     clock.set(0)
     eventually(node.is_status_ok, within_s=60)
-    assert _count_issued_certificates(node) == issued
     assert node.get_program_pids() == pids
 
 
