@@ -223,7 +223,6 @@ def _add_reason(
         reason = Reason.PRIMARY_UNREACHABLE
     elif isinstance(failure, _PrimaryTooOldError):
         hint = "upgrade the primary, or run this command there if its release has the command"
-        reason = ""  # the CLI replaces the hint of `primary.elsewhere`
     return errors.NotPrimaryError(
         f"{refusal.detail}, but the request cannot be forwarded: {failure.reason}",
         hint=hint,

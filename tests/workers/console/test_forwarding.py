@@ -349,7 +349,7 @@ def test_request_that_cannot_be_forwarded_is_refused_and_names_the_primary(
     elif obstacle == "old primary":  # its release may lack the command
         assert "atlas runs an older" in refusal.value.detail
         assert refusal.value.hint.startswith("upgrade the primary")
-        assert refusal.value.reason != Reason.PRIMARY_ELSEWHERE
+        assert refusal.value.reason == Reason.PRIMARY_ELSEWHERE
     else:
         assert refusal.value.hint.startswith("use atlas ")
     assert not refusal.value.retry_after_ms
