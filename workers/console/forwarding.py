@@ -73,10 +73,6 @@ class _PrimaryUnreachableError(_NotForwardedError):
     """The primary did not answer, so nothing was sent to it."""
 
 
-class _PrimaryTooOldError(_NotForwardedError):
-    """The primary's release cannot handle the forwarded request, and may lack the command too."""
-
-
 class _OutcomeUnknownError(Exception):
     """The request was sent to the primary, and no reply came. The argument describes why."""
 
@@ -182,7 +178,10 @@ class ForwardingClient:
                 primary, wire.FORWARD_PATH, body, wire.ForwardedReply, timeout_ms / 1000
             )
         except (errors.NotFoundError, errors.UnknownKindError):
-            raise _PrimaryTooOldError(f"{primary.host} runs an older certmesh release") from None
+            raise _NotForwardedError(
+                f"{primary.host} runs an older certmesh release; upgrade it first if that release "
+                "lacks this command"
+            ) from None
         except errors.NotPrimaryError as error:
             raise _NotForwardedError(
                 error.detail, is_transient=True, retry_after_ms=error.retry_after_ms
@@ -221,8 +220,6 @@ def _add_reason(
             "standby has taken over: certmesh standby list"
         )
         reason = Reason.PRIMARY_UNREACHABLE
-    elif isinstance(failure, _PrimaryTooOldError):
-        hint = "upgrade the primary, or run this command there if its release has the command"
     return errors.NotPrimaryError(
         f"{refusal.detail}, but the request cannot be forwarded: {failure.reason}",
         hint=hint,

@@ -235,8 +235,7 @@ def build_error_from_response(status: int, raw: bytes, retry_after: str = "") ->
         code, problem.detail, problem.hint
     )
     # The broker's hint gives the primary's address, which helps a worker but not an operator.
-    gives_address = reason == reasons.Reason.PRIMARY_ELSEWHERE and hint.startswith("use ")
-    if problem.primary is not None and (not hint or gives_address):
+    if problem.primary is not None and (not hint or reason == reasons.Reason.PRIMARY_ELSEWHERE):
         hint = f"run this command on {problem.primary.host}, the primary"
     retry_digits = retry_after[:RETRY_DIGITS_MAX]
     wait_ms = int(retry_digits) * 1000 if retry_digits.isdecimal() else 0

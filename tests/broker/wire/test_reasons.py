@@ -11,7 +11,6 @@ from broker.cli.terminal import exit_status
 from broker.client.protocol import error_from_fault
 from broker.errors import ConflictError
 from broker.wire.codec import convert_error_to_reply
-from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
 from workers.shared.httpserver.problem import HTTPError, build_problem_document
 from workers.shared.peers.transport import parse_error_response
@@ -62,18 +61,3 @@ def test_reason_is_inferred_from_the_wording_of_an_older_release(
     document = json.dumps(fields).encode()
     assert parse_error_response(409, document).reason == reason
     assert build_error_from_response(409, document).reason == reason
-
-
-@pytest.mark.parametrize(
-    ("hint", "shown"),
-    [
-        ("use atlas (192.0.2.7:7642)", "run this command on atlas, the primary"),
-        ("upgrade the primary", "upgrade the primary"),
-    ],
-)
-def test_cli_replaces_only_the_hint_that_gives_the_primarys_address(hint: str, shown: str) -> None:
-    fields = {"type": "", "title": "", "status": 409, "code": "not_primary", "detail": "no"}
-    primary = NodeEndpoint("atlas", ("192.0.2.7",), 7642, 7643, "atlas.home.internal")
-    document = fields | {"hint": hint, "reason": "primary.elsewhere", "primary": primary}
-    error = build_error_from_response(409, msgspec.json.encode(document))
-    assert (error.hint, error.reason) == (shown, "primary.elsewhere")

@@ -346,12 +346,10 @@ def test_request_that_cannot_be_forwarded_is_refused_and_names_the_primary(
     if obstacle == "unreachable":  # the primary may be down, so the hint must not only point to it
         assert refusal.value.reason == "primary.unreachable"
         assert "atlas" in refusal.value.detail
-    elif obstacle == "old primary":  # its release may lack the command
-        assert "atlas runs an older" in refusal.value.detail
-        assert refusal.value.hint.startswith("upgrade the primary")
-        assert refusal.value.reason == Reason.PRIMARY_ELSEWHERE
     else:
         assert refusal.value.hint.startswith("use atlas ")
+        assert refusal.value.reason == Reason.PRIMARY_ELSEWHERE
+    assert ("upgrade it first" in refusal.value.detail) == (obstacle == "old primary")
     assert not refusal.value.retry_after_ms
     assert mesh["atlas"].broker.ledger.invite(INVITE.secret_hash) is None
 
