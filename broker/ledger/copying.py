@@ -5,11 +5,10 @@ digest. Projections are copied and compared row by row, not rebuilt.
 """
 
 import hashlib
-import re
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import chain
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +18,10 @@ from broker.errors import LedgerDamagedError, StorageError
 from broker.ledger.backend import Connection
 from broker.ledger.incarnation import read_term
 from broker.ledger.journal import verify_hash_chain
-from broker.ledger.schema import MIGRATIONS
+from broker.ledger.schema import migrate
 from broker.ledger.sql_common import replace_nul_characters
 from broker.ledger.sqlite import file
-from broker.ledger.tables import PROJECTION_TABLES, PROJECTIONS
+from broker.ledger.tables import PROJECTION_TABLES
 from broker.runtime.files import fsync_path
 
 PAGE_ROWS = 1000
@@ -31,15 +30,6 @@ LOCAL_TABLES = ("local", "requests", "presence", "archive", "troubles", "notices
 
 TABLES = ("journal", "head", *PROJECTION_TABLES, *LOCAL_TABLES)
 """All ledger tables, in foreign key order."""
-
-_COMPOSITE_KEYS = {"totp_losers": "step, stamp", "troubles": "event, about"}
-"""Sort keys of the tables whose first column is not unique."""
-_FIRST_COLUMN = re.compile(r"^CREATE TABLE (?:IF NOT EXISTS )?(\w+) \(\s*(\w+)")
-_SORT_KEYS = {
-    match[1]: match[2]
-    for step in (*chain.from_iterable(MIGRATIONS), *PROJECTIONS)
-    if isinstance(step, str) and (match := _FIRST_COLUMN.match(step))
-} | _COMPOSITE_KEYS
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -131,7 +121,8 @@ def verify_copy(source: Connection, target: Connection) -> CopySummary:
     differing = [
         table
         for table in TABLES
-        if compute_table_digest(source, table) != compute_table_digest(target, table)
+        if _count_rows(source, table) != _count_rows(target, table)
+        or compute_table_digest(source, table) != compute_table_digest(target, table)
     ]
     if differing:
         raise LedgerDamagedError(
@@ -149,14 +140,29 @@ def compute_table_digest(connection: Connection, table: str) -> bytes:
     return hasher.digest()
 
 
+def _count_rows(connection: Connection, table: str) -> int:
+    """Count without paging, because a row that paging skips is missing from both digests."""
+    return int(connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0])  # noqa: S608 (constant names)
+
+
+@cache
+def _read_primary_keys() -> dict[str, dict[str, int]]:
+    """Return each table's key columns, in key order, with their positions in a row."""
+    columns = "SELECT name, cid FROM pragma_table_info(?) WHERE pk > 0 ORDER BY pk"
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as empty:
+        migrate(empty)
+        return {table: dict(empty.execute(columns, (table,))) for table in TABLES}
+
+
 def _iter_table_row_batches(connection: Connection, table: str) -> Iterator[list[tuple[Any, ...]]]:
-    """Yield a table's rows in pages, in key order."""
-    key = _SORT_KEYS[table]
-    width = len(key.split(", "))
-    placeholders = ", ".join("?" * width)
+    """Yield a table's rows in pages, in primary key order."""
+    columns = _read_primary_keys()[table]
+    key = ", ".join(columns)
+    placeholders = ", ".join("?" * len(columns))
     order = f"ORDER BY {key} LIMIT {PAGE_ROWS}"
     page = connection.execute(f"SELECT * FROM {table} {order}").fetchall()  # noqa: S608 (constant names)
     next_page = f"SELECT * FROM {table} WHERE ({key}) > ({placeholders}) {order}"  # noqa: S608 (constant names)
     while page:
         yield page
-        page = connection.execute(next_page, page[-1][:width]).fetchall()
+        last_key = tuple(page[-1][position] for position in columns.values())
+        page = connection.execute(next_page, last_key).fetchall()

@@ -123,10 +123,16 @@ def replay_journal(source: Connection, target: Connection) -> None:
 
 def dump_derived_tables(connection: Connection) -> dict[str, list[tuple[Any, ...]]]:
     """Return the rows of all derived tables, in key order. Suitable for small ledgers only."""
-    return {
-        table: connection.execute(f"SELECT * FROM {table} ORDER BY 1, 2").fetchall()  # noqa: S608 (constant names)
-        for table in PROJECTION_TABLES
-    }
+    return {table: _read_sorted_rows(connection, table) for table in PROJECTION_TABLES}
+
+
+def _read_sorted_rows(connection: Connection, table: str) -> list[tuple[Any, ...]]:
+    """Sort by every column, because the backends order ties differently."""
+    select = f"SELECT * FROM {table}"  # noqa: S608 (constant names)
+    if (first := connection.execute(f"{select} LIMIT 1").fetchone()) is None:
+        return []
+    order = ", ".join(str(position + 1) for position in range(len(first)))
+    return connection.execute(f"{select} ORDER BY {order}").fetchall()
 
 
 def _apply_record_from_former_primary(

@@ -1,12 +1,14 @@
 """Migrating a ledger between SQLite and PostgreSQL always leaves one complete ledger in use."""
 
+import itertools
+import sqlite3
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
-from broker.errors import ConflictError, StorageError
+from broker.errors import ConflictError, LedgerDamagedError, StorageError
 from broker.ledger import copying, projection
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import JournalHead
@@ -255,3 +257,56 @@ def test_postgresql_ledger_can_be_copied_to_file_for_backup(
     assert dump_and_close_ledger(
         Ledger.open(home / "copy.db", node="atlas")
     ) == dump_and_close_ledger(open_sqlite_ledger(stopped_broker))
+
+
+def make_rows_with_tied_keys(broker: InProcessBroker) -> dict[str, list[tuple]]:
+    """For each table with a composite key, combine two values per key column, highest first."""
+    # "valid" satisfies the constraint on `acme_proofs.state`.
+    values, tables = {"TEXT": ("valid", "a"), "INTEGER": (1, 0), "BLOB": (b"b", b"a")}, {}
+    with closing(sqlite3.connect(broker.paths.ledger)) as db:
+        for table in copying.TABLES:
+            columns = db.execute("SELECT type, pk FROM pragma_table_info(?)", (table,)).fetchall()
+            if max(key for _, key in columns) > 1:
+                choices = (values[kind][: 2 if key else 1] for kind, key in columns)
+                tables[table] = list(itertools.product(*choices))
+    return tables
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page_rows", [3, copying.PAGE_ROWS])
+def test_copy_from_postgresql_has_every_row_of_tables_with_composite_keys(
+    stopped_broker, empty_database_url, monkeypatch, tmp_path, page_rows
+):
+    paths, tables = stopped_broker.paths, make_rows_with_tied_keys(stopped_broker)
+    assert "ssh_revocations" in tables
+    monkeypatch.setattr(copying, "PAGE_ROWS", page_rows)
+    params = LedgerMigrationParams(empty_database_url)
+    migrate_ledger_to_other_backend(stopped_broker.settings, paths, params)
+    settings = settings_with_database_url(stopped_broker.settings, empty_database_url)
+    with closing(open_local_ledger(settings, paths, node="atlas")) as ledger:
+        for table, rows in tables.items():
+            placeholders = ", ".join("?" * len(rows[0]))
+            ledger._connection.executemany(f"INSERT INTO {table} VALUES ({placeholders})", rows)  # noqa: S608
+        source = projection.dump_derived_tables(ledger._connection)
+
+    copy_local_ledger(settings, paths, tmp_path / "copy.db")
+
+    with closing(sqlite3.connect(tmp_path / "copy.db")) as copy:
+        for table, rows in tables.items():
+            assert set(copy.execute(f"SELECT * FROM {table}")) >= set(rows), table  # noqa: S608
+        assert projection.dump_derived_tables(copy) == source
+
+
+def test_copy_fails_if_paging_skips_rows(stopped_broker, monkeypatch, tmp_path):
+    read = copying._iter_table_row_batches
+    monkeypatch.setattr(
+        copying,
+        "_iter_table_row_batches",
+        lambda db, table: () if table == "totals" else read(db, table),
+    )
+    with (
+        closing(sqlite3.connect(stopped_broker.paths.ledger)) as source,
+        pytest.raises(LedgerDamagedError, match="totals"),
+    ):
+        copying.copy_ledger_to_sqlite_file(source, tmp_path / "copy.db")
+    assert not (tmp_path / "copy.db").exists()
