@@ -144,7 +144,7 @@ def _decode(envelope: bytes) -> Request:
     if not _is_forwardable(call.request):
         raise errors.ForbiddenError(f"{call.request.__struct_config__.tag} may not be forwarded")
     # Decoding drops unknown fields, and one from a newer release could restrict the request.
-    if codec.encode(call)[1] != envelope:
+    if codec.encode_forwarded(call) != envelope:
         raise errors.ForbiddenError("the two hosts do not run the same release")
     return call.request
 

@@ -29,6 +29,16 @@ MESSAGE_BYTES_MAX = 1_048_576
 REASON_LENGTH_MAX = 160
 """Maximum length of a decoder's error text, which quotes untrusted input."""
 
+_ADDED_FIELDS = {
+    "change-guest": ("share",),
+    "decide-approval": ("share",),
+    "enable-login": ("config.client_secret", "config.trust_email"),
+    "grant-service": ("share", "follow_policy"),
+    "nominate-standby": ("share",),
+    "revoke-guest": ("force",),
+}
+"""By tag, the fields added to a released forwardable request. Each default must be falsy."""
+
 _encoder = msgspec.msgpack.Encoder()
 _calls: msgspec.msgpack.Decoder[RequestEnvelope] = msgspec.msgpack.Decoder(RequestEnvelope)
 _answers: msgspec.msgpack.Decoder[ReplyEnvelope] = msgspec.msgpack.Decoder(ReplyEnvelope)
@@ -41,6 +51,21 @@ B = TypeVar("B", bound=Body)
 
 def encode(message: RequestEnvelope | ReplyEnvelope | AnyEvent) -> list[bytes]:
     return [VERSION_FRAME, _encoder.encode(message)]
+
+
+def encode_forwarded(call: RequestEnvelope) -> bytes:
+    """Return the one encoding in which a primary accepts a forwarded request.
+
+    It omits unset fields that 0.3.0 lacks, because a primary refuses any field that it cannot read.
+    """
+    envelope = msgspec.msgpack.decode(_encoder.encode(call))
+    request = envelope["request"]
+    for path in _ADDED_FIELDS.get(request["kind"], ()):
+        parent, _, field = path.rpartition(".")
+        fields = request[parent] if parent else request
+        if not fields[field]:
+            del fields[field]
+    return _encoder.encode(envelope)
 
 
 def decode_request_envelope(frames: Sequence[bytes]) -> RequestEnvelope:

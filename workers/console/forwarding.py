@@ -140,7 +140,7 @@ class ForwardingClient:
 
     async def _forward(self, call: RequestEnvelope, kind: type[R], *, keep_reply: bool) -> R:
         """Make one attempt. A `MeshError` is the primary's answer to the request itself."""
-        envelope = codec.encode(call)[1]
+        envelope = codec.encode_forwarded(call)
         if len(envelope) > wire.ENVELOPE_BYTES_MAX:
             raise _NotForwardedError("it is too large")
         try:

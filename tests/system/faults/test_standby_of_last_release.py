@@ -1,6 +1,9 @@
 """A mesh whose standby runs an earlier release, before and after its upgrade."""
 
 import json
+import shutil
+import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +13,8 @@ import pytest
 
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.runtime.exit_codes import Exit
+from broker.wire import codec
+from tests.support import sample_messages
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.system.faults.runbook import ADDRESSES, RunbookRunner
@@ -25,6 +30,15 @@ CHANGES = (
     ("acme", "enable", "--port", str(FIRST_PORT + 3)),
     ("backup", "schedule", "--keep", "3"),
 )
+PRINT_REQUESTS = """
+from broker.handlers import HANDLERS
+from broker.wire import codec, messages
+from sample_messages import make_sample_message
+for kind, declared in HANDLERS.items():
+    if declared.is_forwardable:
+        call = messages.RequestEnvelope(bytes(16), 5000, make_sample_message(kind))
+        print(codec.encode(call)[1].hex())
+"""
 
 
 @pytest.fixture
@@ -56,6 +70,18 @@ def list_gaps(runner: RunbookRunner) -> dict[str, str]:
 
 
 @pytest.mark.journey
+def test_forwarded_requests_keep_the_encoding_of_the_last_release(tmp_path) -> None:
+    """List a new field of such a request in `codec._ADDED_FIELDS`."""
+    release = export_release(LAST_RELEASE, tmp_path / "release")
+    shutil.copy(sample_messages.__file__, release)
+    lines = subprocess.check_output((sys.executable, "-c", PRINT_REQUESTS), cwd=release, text=True)
+    assert lines
+    for envelope in map(bytes.fromhex, lines.split()):
+        call = codec.decode_request_envelope([codec.VERSION_FRAME, envelope])
+        assert codec.encode_forwarded(call) == envelope, call
+
+
+@pytest.mark.journey
 @pytest.mark.parametrize("release", [LAST_RELEASE])
 def test_standby_takes_over_with_all_records_and_keeps_its_own_when_upgraded(runner) -> None:
     def is_revoked(machine: str) -> bool:
@@ -64,9 +90,13 @@ def test_standby_takes_over_with_all_records_and_keeps_its_own_when_upgraded(run
     runner.run(
         "cedar", "certmesh", "join", ask(runner, "atlas", "invite", "create", "cedar")["invite"]
     )
+    runner.run(
+        "birch", "certmesh", "guest", "grant", "web", "--to", "cedar", "--name", "w.internal"
+    )
     runner.run("atlas", "certmesh", "standby", "step-down", "--yes")
     eventually(lambda: ask(runner, "birch", "standby", "list")["phase"] == "serving", WAIT_S)
     assert not is_revoked("birch")
+    runner.run("atlas", "certmesh", "guest", "revoke", "web", "--yes")
     runner.run("birch", "certmesh", "member", "revoke", "cedar", "--yes")
     eventually(lambda: is_revoked("atlas"), WAIT_S)
     runner.run("atlas", "certmesh", "cert", "renew")

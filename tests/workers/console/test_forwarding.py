@@ -146,7 +146,7 @@ def lose_response() -> None:
 
 
 def encode_envelope(request: Request) -> bytes:
-    return codec.encode(RequestEnvelope(KEY, 5_000, request))[1]
+    return codec.encode_forwarded(RequestEnvelope(KEY, 5_000, request))
 
 
 def send_to_primary(mesh: InProcessMesh, host: str, envelope: bytes, signer: str = "") -> Reply:
@@ -473,4 +473,5 @@ def test_every_console_request_that_needs_the_primary_says_whether_it_is_forward
 def test_forwardable_request_is_encoded_the_same_after_decoding(kind: type[Request]) -> None:
     envelope = encode_envelope(make_sample_message(kind))
     decoded = codec.decode_request_envelope([codec.VERSION_FRAME, envelope])
-    assert codec.encode(decoded)[1] == envelope
+    assert decoded.request == make_sample_message(kind)
+    assert codec.encode_forwarded(decoded) == envelope
