@@ -8,6 +8,7 @@ import os
 import select
 import signal
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
@@ -63,6 +64,15 @@ class ProcessHandle(msgspec.Struct, frozen=True):
     def _read_state(self) -> str:
         fields = _read_stat_fields(self.pid)
         return fields[_STATE] if fields and fields[_START_TIME] == self.start_time else "X"
+
+
+def read_ids(pid: int, kind: Literal["Uid", "Groups"]) -> list[int]:
+    """Return a process's UIDs or supplementary groups, or none if it is gone or not visible."""
+    with contextlib.suppress(OSError):
+        for line in Path(f"/proc/{pid}/status").read_text(encoding="latin-1").splitlines():
+            if line.startswith(f"{kind}:"):
+                return [int(number) for number in line.split()[1:]]
+    return []
 
 
 def _read_stat_fields(pid: int) -> list[str]:

@@ -47,7 +47,7 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "served": services.check_served_certificates,
         "deployments": services.check_deployments,
         "units": services.check_units,
-        "containers": services.check_container_signals,
+        "containers": services.check_containers,
         "revocation": revocation.check_services_use_current_crl,
         "crl-url": crl_url.check_crl_distribution_point,
         "hooks": hooks.check_hooks,

@@ -1,5 +1,6 @@
 """Check that services present their live certificate, and that no deployment is failing."""
 
+import grp
 import re
 import ssl
 from collections.abc import Iterator, Sequence
@@ -10,6 +11,8 @@ from broker.certfiles import chain_check
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
+from broker.cli.node.privileges import ACCOUNT
+from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.cli.service import unit_warnings
 from broker.cli.terminal.check_output import State
 from broker.clock import wall_clock_s
@@ -17,6 +20,7 @@ from broker.deploy.service import ServiceCertificateConfig, list_configs
 from broker.display.formatting import short_serial
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.host import service_files
+from broker.runtime import process_handle
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 
@@ -113,20 +117,47 @@ def check_units(node: DoctorContext) -> Iterator[Finding]:
                 yield Finding("units", "warn", detail, hint)
 
 
-def check_container_signals(node: DoctorContext) -> Iterator[Finding]:
+def check_containers(node: DoctorContext) -> Iterator[Finding]:
+    yield from _check_container_signals(node)
+    yield from _check_docker_group(node)
+
+
+def _check_container_signals(node: DoctorContext) -> Iterator[Finding]:
     """Warn about commands that signal a container through Docker, which takes that for a stop."""
-    commands = {f"hook {hook.name}": hook.command for hook in node.settings.hook}
-    commands |= {f"service {c.label}": c.command or c.root_command for c in _read_configs(node)}
-    for name, command in commands.items():
+    commands = {("hook", hook.name): hook.command for hook in node.settings.hook}
+    commands |= {("service", c.label): c.command or c.root_command for c in _read_configs(node)}
+    for (kind, name), command in commands.items():
         if _DOCKER_KILL.search(" ".join(command)):
-            add = node.format_command("cert add SERVICE --name NAME --container CONTAINER")
-            yield Finding(
-                "containers",
-                "warn",
-                f"the {name} runs docker kill, after which the container may not start with Docker",
-                f"replace it with {add}, restart the container once, and take the node's user out "
-                "of the docker group",
+            add = "cert add SERVICE --name NAME --container CONTAINER --probe PORT"
+            hint = (
+                f"replace it with {node.format_command(add)}, and recreate the container with any "
+                "volume that this prints"
             )
+            if kind == "hook":
+                hint += f"; then run: {node.format_command(f'hook remove {name}')}"
+            risk = "after which the container may not start with Docker"
+            yield Finding("containers", "warn", f"the {kind} {name} runs docker kill, {risk}", hint)
+
+
+def _check_docker_group(node: DoctorContext) -> Iterator[Finding]:
+    """Warn if the service account can use Docker. A process keeps a group that its user left."""
+    try:
+        docker, owner = grp.getgrnam("docker"), node.paths.data.owner()
+    except (KeyError, OSError):
+        return
+    if owner != ACCOUNT:
+        return  # a person's own account may need the group
+    pids = [program.pid for program in node.supervised_programs or ()]
+    steps = [f"sudo gpasswd -d {ACCOUNT} docker"] if ACCOUNT in docker.gr_mem else []
+    has_group = any(docker.gr_gid in process_handle.read_ids(pid, "Groups") for pid in pids)
+    subject = f"the user {ACCOUNT} is" if steps else "the running node is still"
+    # A timer member's processes end with each run, and `up` would replace its timer.
+    if has_group and not read_sync_timer_interval_s(node.paths):
+        steps += [node.format_command("down"), node.format_command("up")]
+    if steps:
+        detail = f"{subject} in the docker group, which amounts to root"
+        hint = f"once no hook runs docker, run: {' && '.join(steps)}"
+        yield Finding("containers", "warn", detail, hint)
 
 
 def _read_configs(node: DoctorContext) -> list[ServiceCertificateConfig]:

@@ -32,6 +32,7 @@ import msgspec
 from broker.cli.node.supervisor import Supervisor
 from broker.errors import MeshError, SettingsError
 from broker.host.service_files import SERVICES_DIR
+from broker.runtime import process_handle
 from broker.runtime.files import (
     DIRECTORY_MODE,
     SHARED_DIRECTORY_MODE,
@@ -362,8 +363,4 @@ def check_process_users_match_settings(
 
 def _read_process_uid(pid: int) -> int | None:
     """Return the real UID of a process, or None if it has exited or is not visible."""
-    try:
-        lines = Path(f"/proc/{pid}/status").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return None
-    return next((int(line.split()[1]) for line in lines if line.startswith("Uid:")), None)
+    return next(iter(process_handle.read_ids(pid, "Uid")), None)
