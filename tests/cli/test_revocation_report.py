@@ -10,6 +10,7 @@ from broker.clock import boottime_ms, wall_clock_s
 from broker.core.caller import Tick
 from broker.errors import BadCredentialError
 from broker.roster import revocation_warnings
+from broker.runtime.exit_codes import Exit
 from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
 from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
@@ -342,3 +343,17 @@ def test_names_of_devices_match_for_every_kind(
         certmesh("token", "create", name)
     report = certmesh("token", "revoke", "pi", "--yes", "--json").body["enforcement"]
     assert [one["name"] for one in report["other_access"]] == ["pi", "pi-laptop", "backup.pi"]
+
+
+def test_login_revoke_also_reports_on_access_that_ended_earlier(real_mesh, certmesh):
+    atlas = real_mesh["atlas"].broker
+    certify_host(real_mesh, "nas", make_ssh_public_key())
+    sign_user(atlas, "bob", make_ssh_public_key())
+    issue(atlas, "phone-bob")
+    report_ssh(real_mesh["nas"], SSHHostReport("served", accepts_users=True, uses_user_krl="no"))
+    real_mesh.run(3_000)
+    revoke = ("login", "revoke", "bob", "--yes", "--json")
+    assert certmesh(*revoke).status == Exit.ATTENTION
+    done = certmesh(*revoke, "--also", "phone-bob")
+    assert done.status == Exit.WAITING
+    assert done.body["enforcement"]["ssh"]["ignoring"] == ["nas"]

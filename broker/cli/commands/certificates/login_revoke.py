@@ -27,13 +27,10 @@ from broker.wire.problems import ProblemCode
 from broker.wire.ssh import RevokeSSHUser
 from broker.wire.tokens import RevokeToken
 
-_VERIFIERS: dict[str, tuple[enforcement.Verifier, ...]] = {
-    "login": ("ssh", "proxies"),
-    "ssh": ("ssh",),
-    "guest": ("proxies", "key_holders"),
-    "token": ("key_holders",),
-}
-"""By the command group that manages it, the access that ends here and what has to refuse it."""
+_GROUPS = frozenset({"login", "ssh", "guest", "token"})
+"""The command groups that manage the access that ends here."""
+_VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
+"""Every run asks all of these, because an earlier command may have ended part of the access."""
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -84,11 +81,9 @@ def revoke(
         if chosen:
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
         results = [_try_end(ctx, api, one, reason) for one in chosen]
-        groups = map(_get_group, chosen) if chosen else _VERIFIERS
-        verifiers = dict.fromkeys(one for group in groups for one in _VERIFIERS[group])
         blind = sum(one["code"] == ProblemCode.LOGIN_BLOCK_UNMATCHED for one in ctx.screen.problems)
         reporter = enforcement.Report(ctx, wait.ms, has_match=len(chosen) > blind, keep=keep)
-        report = reporter.finish(verifiers, person)
+        report = reporter.finish(_VERIFIERS, person)
         parts = report["enforcement"]
         remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
         ctx.screen.print_note("open SSH sessions and connections are not ended")
@@ -96,7 +91,7 @@ def revoke(
         payload |= report | {"changed": sum(results) > len(repeated)}
         if status != Exit.OK or remains or not all(results):
             status = Exit.ATTENTION
-        elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in verifiers):
+        elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in _VERIFIERS):
             status = Exit.WAITING
     _report_lost_devices(ctx, view, person)
     if ctx.json:
@@ -151,7 +146,7 @@ def _get_group(access: Access) -> str:
 
 
 def _can_end(access: Access) -> bool:
-    return _get_group(access) in _VERIFIERS and access.what != "service"
+    return _get_group(access) in _GROUPS and access.what != "service"
 
 
 def _choose(
