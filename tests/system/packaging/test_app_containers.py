@@ -163,6 +163,12 @@ def test_root_runs_only_what_it_recorded_and_ends_a_command_that_hangs(site):
     assert "sleep\x00777" not in site.shell("cat /proc/[0-9]*/cmdline || true")
 
 
+def test_change_from_restart_to_command_does_not_warn_of_default_timeouts(site):
+    deploy(site, "docker", "blog")
+    done = site.add("blog", f"--container blog --probe {PORT} {RELOAD}")
+    assert "may stop working" not in done.stderr
+
+
 def test_oneshot_unit_runs_at_each_renewal(site):
     unit = "[Service]\nType=oneshot\nExecStart=/bin/touch /srv/ran\n"
     site.write("/etc/systemd/system/task.service", unit)

@@ -8,6 +8,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
+from broker.cli.commands.certificates.service_container import RESTART_WAIT
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
@@ -65,10 +66,12 @@ def confirm_omissions(
     ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig
 ) -> None:
     """Ask before dropping an option that may just be forgotten. A script only gets the warning."""
-    old, new, default = (
-        _format_options(each, ())
-        for each in (previous, config, ServiceCertificateConfig(config.label))
-    )
+    defaults = ServiceCertificateConfig(config.label)
+    if previous.container and previous.restart:
+        defaults = replace(defaults, hook_timeout_ms=RESTART_WAIT.ms)
+        if previous.probes:
+            defaults = replace(defaults, probe_wait_ms=RESTART_WAIT.ms)
+    old, new, default = (_format_options(each, ()) for each in (previous, config, defaults))
     given = _list_given_options() | {"--name"}
     if given & {"--reload", "--restart"}:  # one replaces the other
         given |= {"--reload", "--restart"}
