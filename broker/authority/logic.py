@@ -255,7 +255,7 @@ def describe_impact_on_non_mesh_clients(
         )
     summary = f"clients that trust only the old root keep working until {until} or another rollover"
     if all_clients_accept:
-        return f"{summary}; distribute the next root before then: {export}"
+        return f"{summary}; distribute the new root before then: {export}"
     when = "now" if switched else "before `finish`"
     return f"{summary}, but Go and GnuTLS clients need the next root {when}: {export}"
 

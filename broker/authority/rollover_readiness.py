@@ -153,7 +153,8 @@ def explain_why_old_ca_is_not_retired(
     if guests := format_guests_on_old_ca(authority, row, now):
         return (
             f"the old CA stays trusted while these still use its certificates: {guests}; renew "
-            "them; to see how: certmesh cert list --all"
+            "them, and install each new certificate at once, because the old ones are refused "
+            "when the last is renewed; to see how each renews: certmesh cert list --all"
         )
     if labels := ssh_rollover.list_holders_relying_on_ca(authority.node, row.retiring_pin, now):
         return (

@@ -166,7 +166,8 @@ def revoke_invite_with_members(
     if any(member.host == enrollment.node.host for member in members):
         raise errors.ConflictError(
             f"this invite enrolled {enrollment.node.host}, and the primary cannot revoke itself",
-            hint="omit --members, or hand over first: certmesh standby step-down",
+            hint="omit --members, or hand over first: certmesh standby step-down, on "
+            + enrollment.node.host,
         )
     if not request.dry_run:
         if not invite.is_revoked:

@@ -116,7 +116,8 @@ def remove_standby(
     member = _require_active_member(replication, request.host)
     if member.host == replication.node.host:
         raise ConflictError(
-            "the primary cannot remove itself", hint="hand over first: certmesh standby step-down"
+            f"{member.host} is the primary, which cannot remove itself",
+            hint=f"hand over first: certmesh standby step-down, on {member.host}",
         )
     if member.role != "standby" and not member.nominated:
         raise ConflictError(

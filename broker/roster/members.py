@@ -227,8 +227,8 @@ def revoke_member(
     if member.member_id == (roster.node.membership.member_id if roster.node.membership else ""):
         raise ConflictError(
             "the primary cannot revoke itself",
-            hint="hand over first: certmesh standby step-down; or destroy the CA: "
-            "certmesh ca destroy",
+            hint=f"hand over first: certmesh standby step-down, on {member.host}; or destroy the "
+            f"CA: certmesh ca destroy, on {member.host}",
         )
     if member.state != "revoked" and not request.dry_run:
         fact = MemberRevoked(member.member_id, member.host, request.reason)
