@@ -206,7 +206,7 @@ VERIFIED_HEAD_FILE = "ledger.verified"
 PROJECTION_CHECK_ROWS_MAX = 20_000
 """Longest journal whose derived tables are checked at startup.
 
-`certmesh audit verify` has no limit.
+Each backup checks them without a limit.
 """
 
 
