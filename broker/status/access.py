@@ -39,9 +39,8 @@ def list_access(
     guessed.update(
         word
         for word in sorted(words - names - guessed - {""})[:NAMES_MAX]
-        if any(
-            one.name == word or one.what == "person" for one in _iter_access(roster, word, caller)
-        )
+        if _has_had_access(roster.ledger, word)
+        or any(one.name == word for one in _iter_access(roster, word, caller))
     )
     searched = (*sorted(names), *sorted(guessed))[:NAMES_MAX]
     found = dict.fromkeys(
@@ -83,6 +82,16 @@ def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
     return names - {""}, claimed - names - {""}
 
 
+def _has_had_access(ledger: Ledger, name: str) -> bool:
+    """Count ended access too, so that revoking one part does not hide the rest."""
+    return bool(
+        ledger.find_latest_guest_by_label(name)
+        or ledger.list_ssh_user_certificates(name)
+        or _list_people(ledger, name)
+        or any(row.name == name for row in ledger.tokens(tokens.LISTED_MAX))
+    )
+
+
 def _is_server(ledger: Ledger, access: wire.Access) -> bool:
     guest = (
         ledger.find_active_guest_by_label(access.name)
@@ -92,7 +101,7 @@ def _is_server(ledger: Ledger, access: wire.Access) -> bool:
     return access.what == "host" or (guest is not None and guest.use == "server")
 
 
-def _iter_holders(ledger: Ledger, name: str, now: int) -> Iterator[wire.Access]:
+def _iter_holders(ledger: Ledger, name: str) -> Iterator[wire.Access]:
     for _, host in ledger.list_active_member_ids_and_hosts():
         member = ledger.member_by_host(host) if wire.has_word(host, name) else None
         if member is not None and member.role != "primary":
@@ -101,14 +110,16 @@ def _iter_holders(ledger: Ledger, name: str, now: int) -> Iterator[wire.Access]:
         if guest.label == name or (guest.use == "client" and wire.has_word(guest.label, name)):
             command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
             yield wire.Access("service" if guest.owner else "device", guest.label, command)
-    for row in ledger.search_ssh_user_certificates(name):
-        if row.is_valid(now) and wire.has_word(row.label, name):
-            yield _describe("SSH user", row.label, "ssh revoke")
+    # A key outlives its certificates, because it may also be in authorized_keys.
+    keys = ((row.label, row.key_hash) for row in ledger.search_ssh_user_certificates(name))
+    for label, key_hash in dict.fromkeys(keys):
+        if wire.has_word(label, name) and not ledger.is_ssh_key_revoked("user", key_hash):
+            yield _describe("SSH user", label, "ssh revoke")
 
 
 def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wire.Access]:
     ledger, now = roster.ledger, caller.now
-    yield from _iter_holders(ledger, name, now)
+    yield from _iter_holders(ledger, name)
     for token in ledger.list_active_api_tokens(now):
         if wire.has_word(token.name, name):
             yield _describe("API token", token.name, "token revoke")

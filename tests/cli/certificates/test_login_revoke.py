@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
 from broker.errors import ForbiddenError, MalformedMessageError
+from broker.ledger.ssh import SSHQueries
 from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
@@ -148,3 +149,49 @@ def test_hint_revokes_a_name_that_a_restore_lost(certmesh, monkeypatch, group):
     for changed in (True, False):
         done = certmesh(*command.split(), "--yes", "--json")
         assert (done.status, done.body["changed"]) == (Exit.OK, changed)
+
+
+@pytest.mark.parametrize("ending", ["expiry", "serial"])
+def test_key_is_revoked_after_its_certificate_has_ended(real_broker, certmesh, monkeypatch, ending):
+    sign_user(real_broker, "erik", make_ssh_public_key())
+    (row,) = real_broker.ledger.list_ssh_user_certificates("erik")
+    ended = row._replace(not_after=0) if ending == "expiry" else row._replace(is_revoked=True)
+    monkeypatch.setattr(SSHQueries, "search_ssh_user_certificates", lambda *_: [ended])
+    assert certmesh("login", "revoke", "erik", "--yes").status == Exit.OK
+    assert real_broker.ledger.is_ssh_key_revoked("user", row.key_hash)
+
+
+@pytest.mark.parametrize("kind", ["ssh", "guest", "token", "login"])
+def test_ended_access_still_leads_to_the_rest(real_broker, certmesh, kind):
+    match kind:
+        case "ssh":
+            sign_user(real_broker, "alice", make_ssh_public_key())
+        case "guest":
+            issue(real_broker, "alice")
+        case "token":
+            certmesh("token", "create", "alice")
+        case "login":
+            login.enable(real_broker)
+            login.sign_in(real_broker)
+    for label in ("phone-alice", "laptop-alice"):
+        issue(real_broker, label)
+    name = login.ALICE if kind == "login" else "alice"
+    assert certmesh("login", "revoke", name, "--yes", "--json").body["changed"]
+    done = certmesh("login", "revoke", "phone-alice", "--yes", "--json")
+    assert done.status == Exit.ATTENTION
+    assert [one["name"] for one in done.body["enforcement"]["other_access"]] == ["laptop-alice"]
+
+
+def test_also_ends_exactly_a_name_that_the_search_does_not_find(real_broker, certmesh):
+    for label in ("bob", "ipad", "ipad-anna"):
+        issue(real_broker, label)
+    assert certmesh("login", "revoke", "bob", "--also", "ipad", "--yes").status == Exit.OK
+    (left,) = certmesh("guest", "list", "--json").body["guests"]
+    assert left["label"] == "ipad-anna"
+
+
+@pytest.mark.parametrize("name", ["", "..", "a/b", "é ?", "ipda"])
+def test_also_without_a_match_needs_attention(real_broker, certmesh, name):
+    issue(real_broker, "bob")
+    done = certmesh("login", "revoke", "bob", "--also", name, "--yes", "--json")
+    assert (done.status, done.body.get("changed")) == (Exit.ATTENTION, True)

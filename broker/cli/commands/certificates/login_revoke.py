@@ -5,6 +5,8 @@ only if the operator typed its exact name, or answered a question about that one
 """
 
 import shlex
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -35,7 +37,7 @@ _VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.argument("person")
-@click.option("--also", multiple=True, metavar="NAME", help="End this match too. Repeatable.")
+@click.option("--also", multiple=True, metavar="NAME", help="End this name too. Repeatable.")
 @click.option("--keep", multiple=True, metavar="NAME", help="Spare this match. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Show what would end.")
 @ssh_revoke.REASON_OPTION
@@ -64,13 +66,15 @@ def revoke(
     view = _list_access(api, person)
     names = {person.lower() if "@" in person else person, person, *also}
     found = [*view.access, *_list_sign_ins(view, person, names)]
+    unrelated = [one for one in _find_exact(api, also) if one not in found]
+    found += unrelated
     if unknown := set(keep) - {one.name for one in found}:
         raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
     found = [one for one in found if one.name not in keep]
     chosen = _choose(ctx, found, names, dry_run=dry_run)
     _require_exact_blocks(api, chosen)
     unmatched = sorted(set(also) - {one.name for one in chosen})
-    for name in unmatched if found else [person]:
+    for name in unmatched if found else dict.fromkeys((person, *unmatched)):
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
     may_sign_in = view.has_sign_in and not any(_get_group(one) == "login" for one in found)
     if may_sign_in:
@@ -85,7 +89,10 @@ def revoke(
         reporter = enforcement.Report(ctx, wait.ms, has_match=len(chosen) > blind, keep=keep)
         report = reporter.finish(_VERIFIERS, person)
         parts = report["enforcement"]
-        remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
+        with suppress(MeshError):  # the report's own search cannot find these
+            unrelated = _find_exact(api, [one.name for one in unrelated if one.name not in keep])
+        spared = [one for one in found if one not in chosen and _can_end(one)]
+        remains = _report_rest(ctx, [*spared, *unrelated], parts, keep)
         ctx.screen.print_note("open SSH sessions and connections are not ended")
         repeated = [one for one in chosen if one.what == "person" and one.name in view.blocked]
         payload |= report | {"changed": sum(results) > len(repeated)}
@@ -119,6 +126,15 @@ def _list_access(api: APIClient, person: str) -> AccessView:
             hint="upgrade the primary if it runs an older release, or use `login block`, "
             "`ssh revoke`, `guest revoke` and `token revoke`",
         ) from None
+
+
+def _find_exact(api: APIClient, names: Iterable[str]) -> list[Access]:
+    return [
+        one
+        for name in dict.fromkeys(filter(None, names))
+        for one in _list_access(api, name).access
+        if one.name == name
+    ]
 
 
 def _list_sign_ins(view: AccessView, person: str, names: set[str]) -> list[Access]:
@@ -190,9 +206,9 @@ def _require_exact_blocks(api: APIClient, chosen: list[Access]) -> None:
 def _report_rest(
     ctx: CLIContext, spared: list[Access], parts: dict[str, Any], keep: tuple[str, ...]
 ) -> bool:
-    """Add matches that only the ended access led to. Return whether unwanted access may remain."""
+    """Add matches that the final search missed. Return whether unwanted access may remain."""
     rest = list(parts["other_access"] or ())
-    for one in filter(_can_end, spared):
+    for one in spared:
         if to_json_value(one) not in rest:
             enforcement.report_remaining(ctx, one)
             rest.append(to_json_value(one))
