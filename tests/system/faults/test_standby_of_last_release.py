@@ -97,6 +97,8 @@ def test_standby_takes_over_with_all_records_and_keeps_its_own_when_upgraded(run
     eventually(lambda: ask(runner, "birch", "standby", "list")["phase"] == "serving", WAIT_S)
     assert not is_revoked("birch")
     runner.run("atlas", "certmesh", "guest", "revoke", "web", "--yes")
+    refused = ask(runner, "atlas", "login", "revoke", "dana", "--yes")
+    assert (refused["reason"], "ssh revoke" in refused["hint"]) == ("primary.elsewhere", True)
     runner.run("birch", "certmesh", "member", "revoke", "cedar", "--yes")
     eventually(lambda: is_revoked("atlas"), WAIT_S)
     runner.run("atlas", "certmesh", "cert", "renew")

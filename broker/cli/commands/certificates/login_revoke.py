@@ -20,12 +20,19 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.display.duration import Duration
-from broker.errors import ConflictError, MalformedMessageError, MeshError, NotFoundError
+from broker.errors import (
+    ConflictError,
+    MalformedMessageError,
+    MeshError,
+    NotFoundError,
+    NotPrimaryError,
+)
 from broker.runtime.exit_codes import Exit
 from broker.wire.enforcement import Access, AccessView, ListAccess
 from broker.wire.guests import RevokeGuest
 from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
+from broker.wire.reasons import Reason
 from broker.wire.ssh import RevokeSSHUser
 from broker.wire.tokens import RevokeToken
 
@@ -118,13 +125,20 @@ def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None
 
 
 def _list_access(api: APIClient, person: str) -> AccessView:
+    advice = (
+        "upgrade the primary if it runs an older release, or use `login block`, `ssh revoke`, "
+        "`guest revoke` and `token revoke`"
+    )
     try:
         return api.call(ListAccess(person))
+    except NotPrimaryError as error:
+        if error.reason == Reason.PRIMARY_ELSEWHERE:
+            error.hint += f"; {advice}"
+        raise
     except (MalformedMessageError, NotFoundError) as error:
         raise ConflictError(
             f"the primary cannot search for the access of {person[:80]!r}: {error.detail}",
-            hint="upgrade the primary if it runs an older release, or use `login block`, "
-            "`ssh revoke`, `guest revoke` and `token revoke`",
+            hint=advice,
         ) from None
 
 
