@@ -311,11 +311,13 @@ def test_recovery_kit_can_be_written_and_read_on_drive_without_permissions(
 def test_restored_settings_drop_old_directories_and_keep_hooks(home: Path) -> None:
     settings = (
         '[node]\nname = "old"\ndata_dir = "/srv/gone"\nrun_dir = "/run/gone"\n'
+        '[broker]\ndatabase = "postgresql://db1/certmesh"\n'
         '[[hook]]\nname = "nginx"\ncommand = ["systemctl", "reload", "nginx"]\n'
     )
     options = NodeOptions("", "", 0, 0, ())
     prepared = prepare_node_home_for_restore(home / "new", settings, "atlas", options)
     assert prepared.paths.data == home / "new"
+    assert not prepared.settings.broker.database
     assert prepared.settings.node.name == "atlas"
     assert prepared.settings.hook[0].command == ("systemctl", "reload", "nginx")
 

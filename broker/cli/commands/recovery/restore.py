@@ -210,7 +210,8 @@ def _adapt_restored_settings_to_this_host(
     try:
         raw = parse_toml(text, "the settings in the backup")
         parse_settings(raw, "the settings in the backup")
-        for section, key in (*MACHINE_PATH_SETTINGS, *overrides):
+        # A backup's ledger is always a file, and a node with both kinds does not start.
+        for section, key in (*MACHINE_PATH_SETTINGS, ("broker", "database"), *overrides):
             text = remove_toml_key(text, section, key)
         for (section, key), value in reversed(list(overrides.items())):
             text = add_toml_key(text, section, key, value)
