@@ -23,7 +23,7 @@ from broker.failover.takeover import get_failover_deadline_ms, run_periodic_fail
 from broker.guests.probes import update_probe_schedule
 from broker.health import hosts, verdict
 from broker.node import duties, silent_key_holders
-from broker.node.addresses import refresh_advertised_addresses
+from broker.node.addresses import refresh_advertised_addresses, save_contact
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.deployments import record_own_reports
 from broker.node.membership import read_membership, repair_membership_file
@@ -193,6 +193,7 @@ class PeriodicTasks:
         prune_departed_members(subsystems.roster, batch, now)
         outbox.queue_new_alerts(subsystems.notifications, batch, now_ms, now)
         self._load_or_repair_membership_file(batch, now_ms)
+        save_contact(subsystems.node)
 
     def _assess_health(self, batch: Batch, at: Tick) -> None:
         status, notifications = self._subsystems.status, self._subsystems.notifications

@@ -187,6 +187,7 @@ def unlock_ca_with_passphrase(
     """
     core = authority.core
     vault = get_stored_ca_or_raise(authority)
+    get_mesh_row_or_raise(authority)  # the reply needs it, and the job's callback must not raise
     core.limiter.raise_if_local_auth_locked_out(
         make_passphrase_rate_limit_key(request.operator), caller.now_ms
     )
@@ -364,7 +365,8 @@ def get_mesh_row_or_raise(authority: AuthorityState) -> MeshRow:
     if mesh is None:
         raise errors.ConflictError(
             "the CA files exist, but the ledger contains no mesh",
-            hint="restore the ledger from a backup",
+            hint="a standby copies it from the primary, so try again shortly; otherwise restore "
+            "the ledger from a backup",
         )
     return mesh
 

@@ -4,6 +4,8 @@ Members report their addresses in every heartbeat, and the primary writes its ow
 Until that propagates, other nodes look for the primary; see `broker.failover.address_search`.
 """
 
+import contextlib
+
 import msgspec
 
 from broker.core.batch import Batch
@@ -14,6 +16,7 @@ from broker.host.addresses import (
     routed_addresses,
 )
 from broker.node.logic.advertised_addresses import choose_advertised_addresses
+from broker.node.membership import write_membership
 from broker.node.peer_auth import build_local_endpoint, get_mesh_domain
 from broker.node.state import NodeState
 from broker.wire.facts import MemberEndpointOrKeyChanged
@@ -41,6 +44,27 @@ def refresh_advertised_addresses(node: NodeState, batch: Batch) -> None:
     node.addresses = current or get_bridge_or_loopback_addresses()
     if current and node.is_active_primary and node.role == "primary":
         journal_own_endpoint_if_changed(node, batch, ACTOR)
+
+
+def save_contact(node: NodeState) -> None:
+    """Keep another key holder, preferably the primary, in the membership file.
+
+    A standby that leaves a shared database starts with an empty ledger and knows no other host.
+    The one that it joined through may be gone, and the creator of the CA would know only itself.
+    """
+    if node.membership is None or not node.ledger.is_shared:
+        return
+    saved, others = node.membership.primary, node.get_other_key_holder_endpoints()
+    contact = (
+        node.get_remote_primary_endpoint()
+        or others.get(saved.host)
+        or next(iter(others.values()), saved)
+    )
+    if contact != saved:
+        membership = msgspec.structs.replace(node.membership, primary=contact)
+        with contextlib.suppress(OSError):  # disk full: the next check retries
+            write_membership(node.paths, membership)
+            node.update_membership(membership)
 
 
 def _get_followed_primary_addresses(node: NodeState) -> tuple[str, ...]:

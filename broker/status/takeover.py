@@ -29,6 +29,8 @@ def predict(
 
 
 def _predict_mode(node: NodeState, settings: FailoverSettings, now: UnixSeconds) -> TakeoverMode:
+    if node.ledger.is_shared:  # the database's lease decides, without witnesses
+        return "manual" if settings.mode == "manual" else "automatic"
     is_pair = node.get_election_inputs().others <= 1
     if settings.mode == "manual" or (is_pair and settings.lone_pair == "wait"):
         return "manual"

@@ -35,7 +35,8 @@ class Membership(Body, frozen=True):
 
     `init` and `join` write it atomically. `root_pem` is the trust anchor, and `pin` is the hex
     SHA-256 of its DER. During a rollover, `other_roots` (PEM) holds the additional roots from a
-    signed bundle. `invite_id` is the invite used to join, if any.
+    signed bundle. `invite_id` is the invite used to join, if any. `primary` is only the key holder
+    to ask while no other is known.
     """
 
     mesh_id: ids.Hex

@@ -1,8 +1,10 @@
 """Failover between two real nodes that share a ledger on a PostgreSQL server."""
 
 import json
+import re
 import signal
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import pytest
 
@@ -26,9 +28,15 @@ def postgres_cluster() -> Iterator[PostgresCluster]:
 
 @pytest.fixture(scope="module")
 def primary_and_standby(postgres_cluster: PostgresCluster) -> Iterator[tuple[RealNode, RealNode]]:
-    """A primary and its standby, both running."""
-    settings = (*FAST_FAILOVER, f'broker.database="{postgres_cluster.address()}"')
-    atlas = RealNode.create(PORT, *settings)
+    with start_pair(PORT, postgres_cluster.address()) as pair:
+        yield pair
+
+
+@contextmanager
+def start_pair(port: int, database: str) -> Iterator[tuple[RealNode, RealNode]]:
+    """Run a primary and its standby."""
+    settings = (*FAST_FAILOVER, f'broker.database="{database}"')
+    atlas = RealNode.create(port, *settings)
     try:
         atlas.certmesh("up")
         birch = atlas.enroll_new_node("birch", "127.0.0.2", *settings)
@@ -84,3 +92,24 @@ def test_nodes_recover_from_database_outage_without_restart(
     leader = next(node for node in primary_and_standby if get_node_role(node) == "primary")
     eventually(lambda: leader.run("invite", "create", "elm").returncode == 0)
     assert [node.get_program_pids()["broker"] for node in primary_and_standby] == pids
+
+
+def test_failed_creator_follows_the_new_primary_back_to_a_file(postgres_cluster) -> None:
+    postgres_cluster.run_sql("CREATE DATABASE moved")
+    with start_pair(PORT + 2, postgres_cluster.address("moved")) as (atlas, birch):
+        assert json.loads(atlas.run("status").stdout)["takeover"]["mode"] == "automatic"
+        eventually(lambda: "birch" in (atlas.home / "membership.json").read_text())
+        kill_node(atlas)
+        eventually(lambda: get_node_role(birch) == "primary", within_s=60)
+        birch.certmesh("ledger", "migrate", "file")
+        birch.certmesh("down")
+        settings = atlas.home / "certmesh.toml"
+        settings.write_text(re.sub(r"(?m)^database\b.*", "", settings.read_text()))
+        atlas.certmesh("up")
+        early = atlas.run("ca", "unlock", "--passphrase-file", "-", text=atlas.passphrase)
+        assert json.loads(early.stdout)["code"] == "conflict"
+
+        birch.certmesh("up")
+        eventually(lambda: '"ready"' in birch.run("standby", "list").stdout, within_s=90)
+        assert get_node_role(atlas) == "standby"
+        assert list_member_hosts(atlas) == {"atlas", "birch"}
