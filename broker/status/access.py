@@ -2,7 +2,9 @@
 
 import re
 import shlex
+import string
 from collections.abc import Iterator
+from itertools import combinations_with_replacement, islice
 
 from broker.authority import guest_text, lost_history
 from broker.core.batch import Batch
@@ -18,7 +20,7 @@ from broker.roster.state import RosterState
 from broker.wire import enforcement as wire
 from broker.wire.ids import Service
 
-ENTRIES_MAX, NAMES_MAX = 200, 12
+ENTRIES_MAX, NAMES_MAX, WORDS_MAX, PARTS_MAX = 200, 12, 6, 48
 
 
 @handler(by=Service.CONSOLE, reads=True, forward=True)
@@ -32,13 +34,13 @@ def list_access(
     """
     roster.node.require_active_primary_role()  # only it hears of every session
     names, guessed = _list_names(roster.ledger, request.name)
-    # Of `phone-anna`, only a word that names something itself is likely to be the owner.
-    words = {
-        word for name in names | guessed for word in re.split(r"[-_.]", name.partition("@")[0])
-    }
+    # Of `phone-anna`, only a part that names something itself is likely to be the owner.
+    parts = {part for name in names | guessed for part in _iter_parts(name)}
     guessed.update(
         word
-        for word in sorted(words - names - guessed - {""})[:NAMES_MAX]
+        for word in sorted(parts - names - guessed - {""}, key=lambda part: (len(part), part))[
+            :PARTS_MAX
+        ]
         if _has_had_access(roster.ledger, word)
         or any(one.name == word for one in _iter_access(roster, word, caller))
     )
@@ -82,13 +84,28 @@ def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
     return names - {""}, claimed - names - {""}
 
 
+def _iter_parts(name: str) -> Iterator[str]:
+    """Yield the runs of adjacent words, as `mary-jo` of `phone-mary-jo`, also without a suffix."""
+    words = islice(re.finditer(r"[^-_.]+", name.partition("@")[0]), WORDS_MAX)
+    for first, last in combinations_with_replacement(words, 2):
+        part = name[first.start() : last.end()]
+        yield from (part, part.rstrip(string.digits), part.removesuffix("s"))
+
+
+def _resembles(label: str, name: str) -> bool:
+    """Match `bob` to `phone-bob`, `bob2` and `bobs-phone`, but not `cam1` to `cam12`."""
+    variants = (label, re.sub(r"\d+", "-", label))
+    return any(wire.has_word(one, word) for one in variants for word in (name, f"{name}s"))
+
+
 def _has_had_access(ledger: Ledger, name: str) -> bool:
     """Count ended access too, so that revoking one part does not hide the rest."""
+    labels = {row.label for row in ledger.search_ssh_user_certificates(name)}
+    labels.update(row.name for row in ledger.tokens(tokens.LISTED_MAX))
     return bool(
         ledger.find_latest_guest_by_label(name)
-        or ledger.list_ssh_user_certificates(name)
         or _list_people(ledger, name)
-        or any(row.name == name for row in ledger.tokens(tokens.LISTED_MAX))
+        or any(label.partition("@")[0].lower() == name for label in labels)
     )
 
 
@@ -107,13 +124,13 @@ def _iter_holders(ledger: Ledger, name: str) -> Iterator[wire.Access]:
         if member is not None and member.role != "primary":
             yield _describe("host", host, "member revoke")
     for guest in ledger.search_active_guests(name):  # its dashboard grants end with it
-        if guest.label == name or (guest.use == "client" and wire.has_word(guest.label, name)):
+        if guest.label == name or (guest.use == "client" and _resembles(guest.label, name)):
             command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
             yield wire.Access("service" if guest.owner else "device", guest.label, command)
     # A key outlives its certificates, because it may also be in authorized_keys.
     keys = ((row.label, row.key_hash) for row in ledger.search_ssh_user_certificates(name))
     for label, key_hash in dict.fromkeys(keys):
-        if wire.has_word(label, name) and not ledger.is_ssh_key_revoked("user", key_hash):
+        if _resembles(label, name) and not ledger.is_ssh_key_revoked("user", key_hash):
             yield _describe("SSH user", label, "ssh revoke")
 
 
@@ -121,7 +138,7 @@ def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wir
     ledger, now = roster.ledger, caller.now
     yield from _iter_holders(ledger, name)
     for token in ledger.list_active_api_tokens(now):
-        if wire.has_word(token.name, name):
+        if _resembles(token.name, name):
             yield _describe("API token", token.name, "token revoke")
     for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
         if wire.has_word(person, name):

@@ -113,8 +113,10 @@ class Report:
             if hosts:
                 screen.line(f"{state} {abbreviate_list(hosts, limit=HOSTS_SHOWN)}")
 
-    def finish(self, verifiers: Iterable[Verifier], name: str = "") -> dict[str, Any]:
-        """Wait for these verifiers, look for other access of `name`, and return the JSON field."""
+    def finish(
+        self, verifiers: Iterable[Verifier], name: str = "", also: Iterable[str] = ()
+    ) -> dict[str, Any]:
+        """Wait for the verifiers, look for other access of the names, and return the JSON field."""
         verifiers = list(verifiers)
         if verifiers == ["proxies"] and self._has_dashboard_grant(name):
             verifiers.append("key_holders")
@@ -132,7 +134,7 @@ class Report:
                 self._note_former_hosts()
         if name:
             try:
-                self._find_other_access(name)
+                self._find_other_access((name, *also))
             except MeshError:
                 if not self._ctx.json:
                     self._ctx.screen.print_note(f"not known: what other access {name} has")
@@ -201,19 +203,23 @@ class Report:
                 f"not known (may run the revocation check, but has not reported): {hosts}"
             )
 
-    def _find_other_access(self, name: str) -> None:
-        view = self._ctx.create_api_client().call(wire.ListAccess(name))
-        self._parts.update(other_access=view.access, unmerged=view.unmerged)
-        if view.searched and not self._ctx.json:
-            names = ", ".join(view.searched)
-            self._ctx.screen.print_note(f"looked for other access only under these names: {names}")
-        for host in view.unmerged:
+    def _find_other_access(self, names: Iterable[str]) -> None:
+        api = self._ctx.create_api_client()
+        views = [api.call(wire.ListAccess(name)) for name in names if name]
+        found = tuple(dict.fromkeys(one for view in views for one in view.access))
+        searched = ", ".join(dict.fromkeys(name for view in views for name in view.searched))
+        self._parts.update(other_access=found, unmerged=views[0].unmerged)
+        if searched and not self._ctx.json:
+            self._ctx.screen.print_note(
+                f"looked for other access only under these names: {searched}"
+            )
+        for host in views[0].unmerged:
             self._ctx.screen.print_note(
                 f"the former primary {host} may have granted access that it did not replicate; "
                 "if that host returns, repeat this command"
             )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
-        for access in view.access:
+        for access in found:
             if access.name not in self._keep and (
                 access.what != "SSH user"
                 or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned

@@ -182,12 +182,44 @@ def test_ended_access_still_leads_to_the_rest(real_broker, certmesh, kind):
     assert [one["name"] for one in done.body["enforcement"]["other_access"]] == ["laptop-alice"]
 
 
-def test_also_ends_exactly_a_name_that_the_search_does_not_find(real_broker, certmesh):
-    for label in ("bob", "ipad", "ipad-anna"):
+def test_also_ends_an_unrelated_name_and_lists_those_like_it(real_broker, certmesh):
+    for label in ("erin", "esmith", "phone-esmith"):
         issue(real_broker, label)
-    assert certmesh("login", "revoke", "bob", "--also", "ipad", "--yes").status == Exit.OK
+    done = certmesh("login", "revoke", "erin", "--also", "esmith", "--yes", "--json")
+    assert done.status == Exit.ATTENTION
+    assert [one["name"] for one in done.body["enforcement"]["other_access"]] == ["phone-esmith"]
     (left,) = certmesh("guest", "list", "--json").body["guests"]
-    assert left["label"] == "ipad-anna"
+    assert left["label"] == "phone-esmith"
+
+
+@pytest.mark.parametrize(("person", "status"), [("bob", Exit.OK), ("bbo", Exit.ATTENTION)])
+def test_also_does_not_hide_a_mistyped_person(real_broker, certmesh, person, status):
+    for label in ("bob", "ipad"):
+        issue(real_broker, label)
+    assert certmesh("login", "revoke", person, "--also", "ipad", "--yes").status == status
+
+
+@pytest.mark.parametrize(
+    ("device", "user", "is_listed"),
+    [
+        ("phone-mary-jo", "mary-jo", True),
+        ("phone-dora", "Dora@example.org", True),
+        ("bob", "bob2", True),
+        ("bob2", "bob", True),
+        ("bob", "bobs-laptop", True),
+        ("bobs-phone", "bob", True),
+        ("bob", "bobby", False),
+        ("cam1", "cam12", False),
+    ],
+)
+def test_similar_name_is_listed_but_keeps_its_access(
+    real_broker, certmesh, device, user, is_listed
+):
+    issue(real_broker, device)
+    sign_user(real_broker, user, make_ssh_public_key())
+    done = certmesh("login", "revoke", device, "--yes", "--json").body
+    assert [one["name"] for one in done["access"]] == [device]
+    assert [one["name"] for one in done["enforcement"]["other_access"]] == [user] * is_listed
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", "é ?", "ipda"])

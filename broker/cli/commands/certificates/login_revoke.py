@@ -5,8 +5,6 @@ only if the operator typed its exact name, or answered a question about that one
 """
 
 import shlex
-from collections.abc import Iterable
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -73,33 +71,35 @@ def revoke(
     view = _list_access(api, person)
     names = {person.lower() if "@" in person else person, person, *also}
     found = [*view.access, *_list_sign_ins(view, person, names)]
-    unrelated = [one for one in _find_exact(api, also) if one not in found]
-    found += unrelated
+    is_known = any(one.name not in keep for one in found)
+    for name in filter(None, also):
+        found += [one for one in _list_access(api, name).access if one not in found]
     if unknown := set(keep) - {one.name for one in found}:
         raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
     found = [one for one in found if one.name not in keep]
     chosen = _choose(ctx, found, names, dry_run=dry_run)
     _require_exact_blocks(api, chosen)
     unmatched = sorted(set(also) - {one.name for one in chosen})
-    for name in unmatched if found else dict.fromkeys((person, *unmatched)):
+    for name in unmatched if is_known else dict.fromkeys((person, *unmatched)):
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
     may_sign_in = view.has_sign_in and not any(_get_group(one) == "login" for one in found)
     if may_sign_in:
         _report_open_sign_in(ctx, view, person)
     payload = {"person": person, "access": list(map(to_json_value, chosen)), "changed": False}
-    status: int = Exit.OK if found and not unmatched and not may_sign_in else Exit.ATTENTION
+    status: int = Exit.OK if is_known and not unmatched and not may_sign_in else Exit.ATTENTION
     if not dry_run:
         if chosen:
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
         results = [_try_end(ctx, api, one, reason) for one in chosen]
         blind = sum(one["code"] == ProblemCode.LOGIN_BLOCK_UNMATCHED for one in ctx.screen.problems)
         reporter = enforcement.Report(ctx, wait.ms, has_match=len(chosen) > blind, keep=keep)
-        report = reporter.finish(_VERIFIERS, person)
+        report = reporter.finish(_VERIFIERS, person, also)
         parts = report["enforcement"]
-        with suppress(MeshError):  # the report's own search cannot find these
-            unrelated = _find_exact(api, [one.name for one in unrelated if one.name not in keep])
-        spared = [one for one in found if one not in chosen and _can_end(one)]
-        remains = _report_rest(ctx, [*spared, *unrelated], parts, keep)
+        remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
+        ctx.screen.print_note(
+            f"check for access under other names: {ctx.format_command('cert list --all')}; "
+            f"{ctx.format_command('token list')}"
+        )
         ctx.screen.print_note("open SSH sessions and connections are not ended")
         repeated = [one for one in chosen if one.what == "person" and one.name in view.blocked]
         payload |= report | {"changed": sum(results) > len(repeated)}
@@ -142,15 +142,6 @@ def _list_access(api: APIClient, person: str) -> AccessView:
         ) from None
 
 
-def _find_exact(api: APIClient, names: Iterable[str]) -> list[Access]:
-    return [
-        one
-        for name in dict.fromkeys(filter(None, names))
-        for one in _list_access(api, name).access
-        if one.name == name
-    ]
-
-
 def _list_sign_ins(view: AccessView, person: str, names: set[str]) -> list[Access]:
     """Return the named people who hold no certificate: they are blocked, or have not signed in."""
     labels, address = [label for label in view.blocked if label in names], person.lower()
@@ -184,7 +175,10 @@ def _choose(
 ) -> list[Access]:
     """Return the access that the operator has named or now confirms, and print the plan."""
     if any(_get_group(one) == "ssh" for one in found):
-        ctx.screen.print_note("a revoked SSH key is refused for good, even in authorized_keys")
+        ctx.screen.print_note(
+            "a revoked SSH key is refused for good, even in authorized_keys, but only by hosts "
+            "that accept certificate logins"
+        )
     may_ask = ctx.is_interactive and not (ctx.yes or dry_run)
     chosen = [
         one
@@ -222,7 +216,7 @@ def _report_rest(
 ) -> bool:
     """Add matches that the final search missed. Return whether unwanted access may remain."""
     rest = list(parts["other_access"] or ())
-    for one in spared:
+    for one in filter(_can_end, spared):
         if to_json_value(one) not in rest:
             enforcement.report_remaining(ctx, one)
             rest.append(to_json_value(one))
