@@ -1,5 +1,6 @@
 """A CA rollover makes earlier backups obsolete, so new ones are taken automatically."""
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -143,10 +144,21 @@ def test_backup_interrupted_by_ca_switch_is_retried(mesh: RolloverMesh) -> None:
     mesh.start()
     wait_until_next_root_is_trusted(mesh)
     backups, outcomes = broker.subsystems.backups, []
+    make, staged, switched = backups.progress.make, threading.Event(), threading.Event()
+
+    def stage_before_the_switch(params):
+        backup = make(params)
+        staged.set()
+        eventually(switched.is_set)
+        return backup
+
+    backups.progress.make = stage_before_the_switch
     start_backup_in_background(
         backups, None, "ann", wall_clock_s(), lambda _batch, outcome: outcomes.append(outcome)
     )
+    eventually(staged.is_set)
     mesh.finish()
+    switched.set()
     eventually(lambda: collect_deferred_replies(broker) or outcomes)
     assert isinstance(outcomes[0], BusyError)
     mesh.run(6_000)
