@@ -96,10 +96,8 @@ def revoke(
         report = reporter.finish(_VERIFIERS, person, also)
         parts = report["enforcement"]
         remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
-        ctx.screen.print_note(
-            f"check for access under other names: {ctx.format_command('cert list --all')}; "
-            f"{ctx.format_command('token list')}"
-        )
+        lists = map(ctx.format_command, ("cert list --all", "ssh list", "token list"))
+        ctx.screen.print_note(f"check for access under other names: {'; '.join(lists)}")
         ctx.screen.print_note("open SSH sessions and connections are not ended")
         repeated = [one for one in chosen if one.what == "person" and one.name in view.blocked]
         payload |= report | {"changed": sum(results) > len(repeated)}
@@ -189,7 +187,7 @@ def _choose(
         if one in chosen:
             ctx.screen.line(f"to end: {one.what} {one.name}")
         elif _can_end(one):
-            option = f"--also {shlex.quote(one.name)}"
+            option = f"--also {shlex.quote(one.name)}, or spare it with --keep"
             ctx.screen.line(f"uncertain: {one.what} {one.name} (include it with {option})")
         elif one.what != "dashboard session":  # the final report names those that outlive a grant
             ctx.screen.line(f"to keep: {one.what} {one.name}")
