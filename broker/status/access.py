@@ -36,11 +36,10 @@ def list_access(
     names, guessed = _list_names(roster.ledger, request.name)
     # Of `phone-anna`, only a part that names something itself is likely to be the owner.
     parts = {part for name in names | guessed for part in _iter_parts(name)}
+    candidates = sorted(parts - names - guessed - {""}, key=lambda part: (len(part), part))
     guessed.update(
         word
-        for word in sorted(parts - names - guessed - {""}, key=lambda part: (len(part), part))[
-            :PARTS_MAX
-        ]
+        for word in candidates[:PARTS_MAX]
         if _has_had_access(roster.ledger, word)
         or any(one.name == word for one in _iter_access(roster, word, caller))
     )
