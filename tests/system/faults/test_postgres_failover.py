@@ -3,11 +3,14 @@
 import json
 import re
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 
+from broker.runtime.exit_codes import Exit
 from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
@@ -106,8 +109,14 @@ def test_failed_creator_follows_the_new_primary_back_to_a_file(postgres_cluster)
         settings = atlas.home / "certmesh.toml"
         settings.write_text(re.sub(r"(?m)^database\b.*", "", settings.read_text()))
         atlas.certmesh("up")
-        early = atlas.run("ca", "unlock", "--passphrase-file", "-", text=atlas.passphrase)
-        assert json.loads(early.stdout)["code"] == "conflict"
+        unlock = ("--home", atlas.home, "ca", "unlock", "--passphrase-file", "-")
+        early = subprocess.run(  # with --json, the command would fail before it asks to unlock
+            (sys.executable, "-m", "broker.cli", *unlock),
+            input=atlas.passphrase,
+            text=True,
+            check=False,
+        )
+        assert early.returncode == Exit.CONFLICT
 
         birch.certmesh("up")
         eventually(lambda: '"ready"' in birch.run("standby", "list").stdout, within_s=90)
