@@ -70,6 +70,15 @@ def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
     )
 
 
+def may_have_dashboard_grant(ctx: CLIContext, name: str) -> bool:
+    """Return whether a guest may have a login to the dashboard, which key holders check."""
+    try:
+        grants = ctx.create_api_client().call(ListDashboardGrants()).grants
+    except MeshError as error:
+        return not isinstance(error, NotFoundError)  # a release without such logins
+    return any(grant.person == name for grant in grants)
+
+
 class Report:
     """Collects the parts of the report, and prints each one unless the output is JSON.
 
@@ -118,7 +127,7 @@ class Report:
     ) -> dict[str, Any]:
         """Wait for the verifiers, look for other access of the names, and return the JSON field."""
         verifiers = list(verifiers)
-        if verifiers == ["proxies"] and self._has_dashboard_grant(name):
+        if verifiers == ["proxies"] and may_have_dashboard_grant(self._ctx, name):
             verifiers.append("key_holders")
         for verifier in verifiers:
             if verifier == "proxies":
@@ -150,14 +159,6 @@ class Report:
                 "one that still runs admits clients that were revoked later (a host that has "
                 "joined again is counted)"
             )
-
-    def _has_dashboard_grant(self, name: str) -> bool:
-        """Return whether a guest may have a login to the dashboard, which key holders check."""
-        try:
-            grants = self._ctx.create_api_client().call(ListDashboardGrants()).grants
-        except MeshError as error:
-            return not isinstance(error, NotFoundError)  # a release without such logins
-        return any(grant.person == name for grant in grants)
 
     def _get_wait_ms(self, verifier: Verifier) -> int:
         default = NODES_WAIT_MS if verifier in {"nodes", "key_holders"} else checking_nodes.WAIT_MS

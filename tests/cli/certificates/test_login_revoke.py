@@ -227,3 +227,11 @@ def test_also_without_a_match_needs_attention(real_broker, certmesh, name):
     issue(real_broker, "bob")
     done = certmesh("login", "revoke", "bob", "--also", name, "--yes", "--json")
     assert (done.status, done.body.get("changed")) == (Exit.ATTENTION, True)
+
+
+def test_plan_says_which_device_has_dashboard_access(real_broker, certmesh, home):
+    issue(real_broker, "phone-anna")
+    certmesh("dashboard", "grant", "anna", "-o", str(home / "anna.p12"))
+    notes = certmesh("login", "revoke", "anna", "--dry-run").err.splitlines()
+    (note,) = (line for line in notes if "dashboard" in line)
+    assert " anna " in note

@@ -177,6 +177,9 @@ def _choose(
             "a revoked SSH key is refused for good, even in authorized_keys, but only by hosts "
             "that accept certificate logins"
         )
+    for one in () if ctx.json else found:
+        if one.what == "device" and enforcement.may_have_dashboard_grant(ctx, one.name):
+            ctx.screen.print_note(f"revoking the device {one.name} also ends its dashboard access")
     may_ask = ctx.is_interactive and not (ctx.yes or dry_run)
     chosen = [
         one
