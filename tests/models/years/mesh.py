@@ -14,6 +14,7 @@ from random import Random
 from typing import Any, Self
 
 from broker.clock import wall_clock_s
+from broker.policy.renewal_schedule import PULL_DELAY_FRACTION
 from broker.runtime.exit_codes import Exit
 from tests.models.years.openssl_verification import (
     get_live_certificate_dir,
@@ -27,8 +28,11 @@ from tests.support.polling import eventually
 DAY_S = 86_400
 LEAF_LIFETIME_DAYS = 300
 """The lifetime of a host certificate in days. It is renewed after two thirds of that."""
-DUE_S = (LEAF_LIFETIME_DAYS // 3 - 1) * DAY_S
-"""Every certificate is due for renewal this long before it expires."""
+DUE_S = (round(LEAF_LIFETIME_DAYS * (1 / 3 - PULL_DELAY_FRACTION)) - 1) * DAY_S
+"""Every certificate is due for renewal this long before it expires.
+
+That includes the delay of a host that requested its last renewal itself, for which the CA waits.
+"""
 
 TIMEOUT_S = 240
 FILE_UPDATE_TIMEOUT_S = 90
