@@ -117,5 +117,5 @@ def resign_as_primary(
     else:
         beat = sign_next_leader_heartbeat(failover, left=True, successor=successor)
         change = election.step_down_voluntarily(beat, now_ms)
-    apply_election_phase_change(failover, batch, change)
+    apply_election_phase_change(failover, batch, change, successor)
     save_election_state_if_changed(failover, batch)

@@ -119,9 +119,13 @@ def save_election_state_with_heartbeat(failover: FailoverState, batch: Batch) ->
 
 
 def apply_election_phase_change(
-    failover: FailoverState, batch: Batch, change: PhaseChangedEffect
+    failover: FailoverState, batch: Batch, change: PhaseChangedEffect, successor: str = ""
 ) -> None:
-    """Log a phase change, start or stop the primary's duties, and notify the workers."""
+    """Log a phase change, start or stop the primary's duties, and notify the workers.
+
+    A leader lease that this node releases is reserved for `successor`. Otherwise a primary that is
+    shutting down could acquire it again, and the standby would have to wait until it expires.
+    """
     node = failover.node
     assert node.election is not None
     log(
@@ -140,7 +144,6 @@ def apply_election_phase_change(
             change.cause in (TransitionReason.LEFT, TransitionReason.LOCKED)
             and failover.ledger.is_shared
         ):
-            successor = node.handover.successor if node.handover is not None else ""
             batch.run_unreplicated_ledger_write(
                 lambda ledger: ledger.release_leader_lease(successor)
             )

@@ -12,11 +12,23 @@ from broker.authority.rollover_readiness import list_standbys_without_next_ca_ke
 from broker.errors import NotPrimaryError, StorageError
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
-from broker.wire.failover import ListStandbys, PromoteNode, PromotionAnswer, StandbyListView
+from broker.wire.failover import (
+    ListStandbys,
+    PromoteNode,
+    PromotionAnswer,
+    StandbyListView,
+    StepDown,
+    StepDownAnswer,
+)
 from broker.wire.ids import Service
 from broker.wire.metrics import Metric
 from broker.wire.ocsp import OCSPReply
-from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
+from tests.support.mesh.in_process_mesh import (
+    TIMERS,
+    InProcessMesh,
+    InProcessNode,
+    install_fake_clock,
+)
 from tests.support.mesh.notification_helpers import (
     WEBHOOK,
     claim_next_notification_to_send,
@@ -40,13 +52,22 @@ CLOSE = SetTOTPEnrollmentOpen(open=False, operator="ann")
 
 
 @pytest.fixture
-def mesh(home: Path, cluster: PostgresCluster) -> Iterator[InProcessMesh]:
+def mode() -> str:
+    """The mesh's `failover.mode`."""
+    return "automatic"
+
+
+@pytest.fixture
+def mesh(home: Path, cluster: PostgresCluster, mode: str) -> Iterator[InProcessMesh]:
     """A mesh with primary atlas, standby birch and member cedar, all on one database."""
     cluster.run_sql("DROP DATABASE IF EXISTS mesh")
     cluster.run_sql("CREATE DATABASE mesh")
     with install_fake_clock() as clock:
         database = {"database": cluster.address("mesh")}
-        mesh = InProcessMesh.open(home, clock, "birch", "cedar", broker=database, notify=WEBHOOK)
+        failover = {**TIMERS["failover"], "mode": mode}
+        mesh = InProcessMesh.open(
+            home, clock, "birch", "cedar", broker=database, failover=failover, notify=WEBHOOK
+        )
         mesh.nominate_standby("birch")
         yield mesh
         for node in mesh.nodes.values():
@@ -166,6 +187,19 @@ def test_promote_request_hands_over_the_leader_lease_without_waiting_for_expiry(
     mesh.run(6_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
     assert not mesh.is_active_primary(mesh["atlas"])
     mesh["birch"].ask(Service.CONSOLE, CLOSE, EnrollmentView)
+
+
+@pytest.mark.parametrize("mode", ["automatic", "manual"])
+def test_stopping_primary_leaves_the_leader_lease_to_its_successor(mesh: InProcessMesh) -> None:
+    """The broker stops last, so it may see the free lease before the standby does."""
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    mesh.run(2_000)
+    atlas.ask(Service.WATCHDOG, StepDown("pool stop", closing=True), StepDownAnswer)
+    birch.down = True
+    mesh.run(1_500)
+    assert atlas.role == "standby"
+    atlas.down, birch.down = True, False
+    mesh.run(2_000, until=lambda: mesh.is_active_primary(birch))
 
 
 def test_primary_with_locked_ca_key_releases_the_leader_lease_to_the_standby(
