@@ -11,6 +11,9 @@ from broker.wire.node import StatusView, TakeoverOutlook
 from broker.wire.problems import ProblemCode
 
 _PRIMARY_DOWN = frozenset({ProblemCode.PRIMARY_SILENT, ProblemCode.PRIMARY_UNREACHABLE})
+DATABASE_HINT = (
+    "move PostgreSQL to another machine, or move the ledger back to a file as the manual describes"
+)
 
 
 class Survival(NamedTuple):
@@ -54,7 +57,17 @@ def describe(view: StatusView) -> Survival:
     if view.takeover is None:  # the broker still runs an older release
         text = f"Standby {successor.host} is ready to replace {primary}."
         return Survival(text, "plain", "certmesh drill primary-loss")
+    if loss := explain_database_loss(view):
+        return Survival(f"{would_stop}: {loss}.", "warn", DATABASE_HINT)
     return _describe_takeover(primary, successor, view.takeover)
+
+
+def explain_database_loss(view: StatusView) -> str:
+    """Return why the ledger would be lost with the primary, or "" if that is not known."""
+    primary = view.node.mesh.primary if view.node.mesh else None
+    if primary is None or view.takeover is None or view.takeover.database_host != primary.host:
+        return ""
+    return f"{primary.host} also runs the CA's database, without which no standby can take over"
 
 
 def _describe_unready(standby: StandbyListEntry) -> str:
@@ -77,6 +90,8 @@ def _describe_takeover(
     }[outlook.mode]
     if outlook.pauses_ocsp:
         ending += " Until then, OCSP would report no certificate as good."
+    if outlook.needs_database:
+        ending += " This assumes that PostgreSQL stays available."
     losses = []
     if successor.missed_by:
         losses.append(f"However, {abbreviate_list(successor.missed_by)} cannot reach {host}.")

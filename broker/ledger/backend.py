@@ -19,6 +19,8 @@ ServeReads = Callable[[PollWakeupEvent], None]
 
 NOTHING_WRITTEN = "; nothing was written"
 """Suffix of the error message for a failed write."""
+LOCAL = "local"
+"""The address of a database server that is on this machine."""
 
 
 class Cursor(Protocol):
@@ -85,6 +87,10 @@ class Backend(Protocol):
     @property
     def is_shared(self) -> bool:
         """Whether other nodes read and write the same journal."""
+
+    @property
+    def server_address(self) -> str:
+        """The IP address of the database's only server, `LOCAL`, or "" if it has none or many."""
 
     @property
     def display_location(self) -> str:

@@ -97,6 +97,11 @@ class Ledger(
         """Whether other nodes read and write the same journal."""
         return self._backend.is_shared
 
+    @property
+    def server_address(self) -> str:
+        """See `Backend.server_address`."""
+        return self._backend.server_address
+
     @classmethod
     def open(cls, path: Path, *, node: str, known: JournalHead | None = None) -> Self:
         """Open and verify the SQLite ledger at `path`, creating it with mode 0600 if missing.

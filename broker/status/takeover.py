@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 
 from broker.authority import root_key
+from broker.ledger.backend import LOCAL
 from broker.node import presence
 from broker.node.state import NodeState
 from broker.settings import takeover
@@ -25,7 +26,18 @@ def predict(
         root_key=root_key.find_host(status.authority),
         root_key_sharing=root_key.get_sharing(status.authority),
         pauses_ocsp=mode == "caretaker" and settings.ocsp.enabled and bool(settings.listen.http),
+        needs_database=status.node.ledger.is_shared,
+        database_host=_find_database_host(status.node),
     )
+
+
+def _find_database_host(node: NodeState) -> str:
+    if not (address := node.ledger.server_address):
+        return ""
+    if address == LOCAL or address in node.addresses:
+        return node.host
+    others = node.get_other_key_holder_endpoints()
+    return next((host for host, endpoint in others.items() if address in endpoint.addresses), "")
 
 
 def _predict_mode(node: NodeState, settings: FailoverSettings, now: UnixSeconds) -> TakeoverMode:

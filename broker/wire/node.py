@@ -250,12 +250,16 @@ class TakeoverOutlook(Body, frozen=True):
     A `caretaker` only renews until it is promoted. `unwitnessed` means that too few hosts are
     online to confirm a failure. `root_key` is the key holder that has its own copy of that key.
     `pauses_ocsp` means that OCSP is on, and that the caretaker would report no certificate as good.
+    `needs_database` means that the ledger is in PostgreSQL, and `database_host` is the key holder
+    that runs its only server, if that is known.
     """
 
     mode: TakeoverMode
     root_key: ids.Text = ""
     root_key_sharing: RootKeySharing = ""
     pauses_ocsp: bool = False
+    needs_database: bool = False
+    database_host: ids.Text = ""
 
 
 HealthScope = Literal["", "node", "mesh"]

@@ -6,7 +6,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.options import derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
-from broker.display import standby_text
+from broker.display import standby_text, survival
 from broker.display.formatting import format_count
 from broker.display.rejoin_hint import describe_rejection, format_rejoin_hint, is_named_after
 from broker.errors import MeshError
@@ -107,6 +107,8 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
         for standby in unready:
             detail = f"standby {standby.host} is {standby_text.format_standby_state(standby)}"
             yield Finding(STANDBY, "warn", detail, standby.hint or "certmesh standby list")
+    elif loss := survival.explain_database_loss(view):
+        yield Finding(STANDBY, "warn", loss, survival.DATABASE_HINT)
     elif partitioned := [
         standby for standby in standby_text.list_standbys(view.standbys) if standby.missed_by
     ]:

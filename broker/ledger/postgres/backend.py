@@ -40,6 +40,10 @@ class PostgresBackend:
         self.display_location = self.connection.server_display_name
 
     @property
+    def server_address(self) -> str:
+        return self.connection.server_address
+
+    @property
     def committed_read_connection(self) -> PostgresSession:
         """The main session. This backend serves no reads during a commit."""
         return self.connection

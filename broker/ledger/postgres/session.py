@@ -5,6 +5,7 @@ psycopg is installed by the `certmesh-lan[postgres]` extra, and this module is i
 The next transaction then detects whether the interrupted one committed.
 """
 
+import ipaddress
 from collections.abc import Iterable
 from typing import Any
 
@@ -15,7 +16,7 @@ from psycopg.types.numeric import Int8BinaryDumper
 from psycopg.types.string import StrBinaryDumper
 from typing_extensions import override
 
-from broker.ledger.backend import Cursor, Parameters
+from broker.ledger.backend import LOCAL, Cursor, Parameters
 from broker.ledger.postgres.dialect import to_postgres_sql
 from broker.ledger.rows import JournalHead
 from broker.runtime import bundle
@@ -84,10 +85,20 @@ class PostgresSession:
         for kind in (int, bool):
             self._raw.adapters.register_dumper(kind, Int8BinaryDumper)
         self._raw.adapters.register_dumper(str, _NulSafeTextDumper)
-        row = self._raw.execute(b"SELECT pg_backend_pid()").fetchone()
+        row = self._raw.execute(b"SELECT pg_backend_pid(), host(inet_server_addr())").fetchone()
         self._backend_pid = int(row[0]) if row else 0
         self.is_pooled = self._backend_pid != self._raw.info.backend_pid
         """Whether a connection pooler is in use, detected by its synthetic backend PID."""
+        self.server_address = self._find_server_address(row[1] if row else None)
+        """See `Backend.server_address`."""
+
+    def _find_server_address(self, reported: str | None) -> str:
+        """Prefer the address that was dialed, unless it is local and so may be that of a proxy."""
+        info = self._raw.info
+        if any("," in info.get_parameters().get(key, "") for key in ("host", "hostaddr")):
+            return ""
+        known = filter(None, (info.hostaddr, reported))
+        return next((one for one in known if not ipaddress.ip_address(one).is_loopback), LOCAL)
 
     @property
     def server_display_name(self) -> str:

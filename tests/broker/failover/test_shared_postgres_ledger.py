@@ -118,6 +118,17 @@ def test_standby_on_shared_ledger_is_ready_with_zero_lag(mesh: InProcessMesh) ->
     )
 
 
+def test_status_names_the_key_holder_that_runs_the_database(mesh: InProcessMesh) -> None:
+    mesh.run(2_000)
+    birch = mesh["birch"]
+    assert status(birch).takeover.database_host == "birch"  # through its Unix socket
+    atlas = birch.broker.subsystems.node.get_other_key_holder_endpoints()["atlas"]
+    for address, host in ((atlas.addresses[0], "atlas"), ("192.0.2.200", ""), ("", "")):
+        birch.broker.ledger._backend.connection.server_address = address
+        outlook = status(birch).takeover
+        assert (outlook.needs_database, outlook.database_host) == (True, host)
+
+
 def test_network_partition_causes_no_takeover_on_shared_ledger(mesh: InProcessMesh) -> None:
     for other in ("atlas", "cedar"):
         mesh.partition("birch", other)

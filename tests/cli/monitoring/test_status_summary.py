@@ -106,6 +106,9 @@ def test_200_hosts_fit_on_a_page_with_the_broken_first(
         (("ready",), TakeoverOutlook("manual"), "plain", "only once you promote s0"),
         (("ready",), TakeoverOutlook("unwitnessed"), "warn", "only once you promote s0"),
         (("ready",), TakeoverOutlook("automatic", "atlas", "declined"), "warn", "only on atlas"),
+        (("ready",), TakeoverOutlook("automatic", needs_database=True), "good", "assumes that"),
+        (("ready",), TakeoverOutlook("automatic", database_host="atlas"), "warn", "not survive"),
+        (("ready",), TakeoverOutlook("automatic", database_host="s0"), "good", "would take over"),
         (("ready",), None, "plain", "s0 is ready"),
     ],
 )

@@ -3,19 +3,24 @@
 import json
 import re
 import signal
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
+import requests
 
 from broker.runtime.exit_codes import Exit
+from broker.wire.revocation_checks import VERDICT_HEADER
 from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.support.postgres_cluster import PostgresCluster, running_postgres_cluster
+from tests.support.revocation.clients import encode_header
+from workers.gateway.check.logic import CERTIFICATE_HEADERS
 
 PORT = reserve_ports()
 FAST_FAILOVER = ('failover.tick="500ms"', 'failover.grace="4s"', 'failover.stagger="1s"')
@@ -95,6 +100,58 @@ def test_nodes_recover_from_database_outage_without_restart(
     leader = next(node for node in primary_and_standby if get_node_role(node) == "primary")
     eventually(lambda: leader.run("invite", "create", "elm").returncode == 0)
     assert [node.get_program_pids()["broker"] for node in primary_and_standby] == pids
+
+
+def test_database_on_the_primary_is_no_promise_of_survival(primary_and_standby) -> None:
+    leader = next(node for node in primary_and_standby if get_node_role(node) == "primary")
+    eventually(lambda: '"ready"' in leader.run("standby", "list").stdout)
+    status = json.loads(leader.run("status").stdout)
+    assert status["takeover"]["database_host"] == status["node"]["host"]
+    drill = json.loads(leader.run("drill", "primary-loss").stdout)
+    failed = [step["name"] for step in drill["steps"] if step["state"] == "fail"]
+    assert (failed, drill["takeover_s"]) == (["succession"], None)
+    assert "also runs the CA's database" in leader.run("doctor").stdout
+
+
+def test_check_keeps_its_verdicts_after_a_restart_without_the_database(
+    postgres_cluster, tmp_path
+) -> None:
+    address = f"127.0.0.1:{PORT + 6}"
+    postgres_cluster.run_sql("CREATE DATABASE checked")
+    database = f'broker.database="{postgres_cluster.address("checked")}"'
+    atlas = RealNode.create(PORT + 4, database, f'listen.check="{address}"')
+
+    def judge(name):
+        pem = re.search(r"(?s)-+BEGIN CERT.*?END CERTIFICATE-+", (tmp_path / name).read_text())
+        value = encode_header("nginx", ssl.PEM_cert_to_DER_cert(pem[0]))
+        with requests.Session() as session, suppress(requests.ConnectionError):
+            session.trust_env = False
+            headers = {CERTIFICATE_HEADERS["nginx"]: value}
+            reply = session.get(f"http://{address}/check/nginx", headers=headers)
+            return reply.headers.get(VERDICT_HEADER, reply.status_code)
+
+    try:
+        atlas.certmesh("up")
+        for name in ("bob.pem", "anna.pem"):
+            atlas.certmesh(
+                "guest", "make", name[:-4], "--use", "client", "-o", f"{tmp_path / name}"
+            )
+        eventually(lambda: judge("anna.pem") == 200 and (atlas.home / "trust/crl.pem").exists())
+        before = (atlas.home / "trust/crl.pem").read_bytes()
+        atlas.certmesh("guest", "revoke", "anna", "--yes")
+        eventually(lambda: (atlas.home / "trust/crl.pem").read_bytes() != before)
+        atlas.certmesh("down")
+        postgres_cluster.stop()
+        try:
+            assert atlas.run("up", "--timeout", "2s").returncode != 0
+            eventually(lambda: judge("bob.pem") == 200)
+            assert judge("anna.pem") == "revoked"
+        finally:
+            postgres_cluster.start()
+        eventually(lambda: atlas.run("guest", "revoke", "bob", "--yes").returncode == 0)
+        eventually(lambda: judge("bob.pem") == "revoked")
+    finally:
+        atlas.stop_and_delete()
 
 
 def test_failed_creator_follows_the_new_primary_back_to_a_file(postgres_cluster) -> None:

@@ -22,6 +22,7 @@ from broker.cli.terminal import check_output
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_file_text
 from broker.clock import wall_clock_s
+from broker.display import survival
 from broker.display.duration import format_duration
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
@@ -168,14 +169,23 @@ def _forecast_failover(
 
     The forecast is None if they are unknown.
     """
+    settings = ctx.settings
+    has_database = bool(settings.broker.database)
     try:
-        view = ctx.create_api_client().call(ListStandbys())
+        api = ctx.create_api_client()
+        view = api.call(ListStandbys())
+        status = api.get("/v1/status?limit=1", StatusView) if has_database else None
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
-    settings = ctx.settings
-    has_ocsp = settings.ocsp.enabled and bool(settings.listen.http) and not settings.broker.database
-    failover = takeover.get_for_successor(settings.failover, view.lines)
-    forecast = FailoverForecast(view, report, failover, wall_clock_s(), has_ocsp)
+    forecast = FailoverForecast(
+        view,
+        report,
+        takeover.get_for_successor(settings.failover, view.lines),
+        wall_clock_s(),
+        has_ocsp=settings.ocsp.enabled and bool(settings.listen.http),
+        has_database=has_database,
+        database_loss=survival.explain_database_loss(status) if status else "",
+    )
     return forecast, (*forecast.iter_drill_results(), *_check_standby_ports(ctx, view))
 
 
@@ -215,6 +225,8 @@ def _summarize_primary_loss_drill(
     summary = (
         f"{prefix} {format_duration(takeover_ms / 1000)}{f', but without {lost}' if lost else ''}"
     )
+    if forecast.has_database:
+        summary += ", if PostgreSQL stays available"
     return f"{summary}; {counts}" if warnings else summary
 
 

@@ -9,7 +9,7 @@ from types import MappingProxyType
 
 import msgspec
 
-from broker.display import root_key, standby_text
+from broker.display import root_key, standby_text, survival
 from broker.display.duration import format_age, format_duration, format_duration_exact
 from broker.display.formatting import format_count, format_rfc3339
 from broker.settings.sections import FailoverSettings
@@ -35,7 +35,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         report: The result of the simulated failover.
         settings: The successor's `[failover]` settings.
         now: The current wall-clock time.
-        has_ocsp: Whether this node answers OCSP without a database lease to rule out a rival.
+        has_ocsp: Whether this node answers OCSP.
+        has_database: Whether a database's lease decides who is the primary, without witnesses.
+        database_loss: Why that database would be lost with the primary, or "".
     """
 
     view: StandbyListView
@@ -43,6 +45,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     settings: FailoverSettings
     now: UnixSeconds
     has_ocsp: bool = False
+    has_database: bool = False
+    database_loss: str = ""
 
     @property
     def successor_standby(self) -> StandbyListEntry | None:
@@ -58,7 +62,11 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     @property
     def takeover_ms(self) -> int | None:
         """The longest time without a primary after a crash; None without automatic failover."""
-        if self.successor_standby is None or self._auto_failover_blocked_reason:
+        if (
+            self.successor_standby is None
+            or self.database_loss
+            or self._auto_failover_blocked_reason
+        ):
             return None
         settings = self.settings
         staggers = (
@@ -144,6 +152,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             hint = next(hints, "certmesh standby nominate HOST --wait 1m, on the primary")
             detail = "no standby is ready to take over"
             return DrillCheckResult("succession", "fail", detail, hint)
+        if self.database_loss:
+            hint = survival.DATABASE_HINT
+            return DrillCheckResult("succession", "fail", self.database_loss, hint)
         if self._unreachable_higher_priority_standby is not None:
             detail = (
                 f"{self._unreachable_higher_priority_standby.host} would take over first, but "
@@ -182,6 +193,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             )
         if self.settings.mode == "manual":
             return "failover.mode is manual, so an operator must promote a standby"
+        if self.has_database:
+            return ""
         if self._is_two_node_mesh and self.settings.lone_pair == "wait":
             return "failover.lone_pair is wait, so an operator must promote the standby"
         if (
@@ -199,12 +212,13 @@ class FailoverForecast(msgspec.Struct, frozen=True):
 
     @property
     def _is_two_node_mesh(self) -> bool:
-        return self.report.others <= 1
+        """Whether the rules for two hosts that have no witness apply."""
+        return self.report.others <= 1 and not self.has_database
 
     def _build_takeover_time_result(self) -> DrillCheckResult:
         """Return the drill result that says how long a failover would take at most."""
         takeover_ms, successor, settings = self.takeover_ms, self.successor_standby, self.settings
-        if successor is None:
+        if successor is None or self.database_loss:
             return DrillCheckResult("takeover time", "skip", "no standby can take over")
         if takeover_ms is None:
             hint = f"certmesh standby promote, on {successor.host}"

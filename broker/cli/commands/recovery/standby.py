@@ -88,7 +88,7 @@ def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str])
         screen.line(f"warning   {warning}")
     if not standby_text.list_standbys(view.lines):
         screen.line(f"no standby: {ctx.format_command('standby nominate HOST')}")
-    elif not warnings:
+    elif not warnings and any(line.state == "ready" for line in view.lines):
         screen.line("ok")
 
 
