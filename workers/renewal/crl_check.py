@@ -157,7 +157,7 @@ def probe_service(
     A service that has checked a CRL must go on doing so, wherever it did. If those names or ports
     are gone, it must do so at a new one. Stopping it neither raises nor clears a fault.
     """
-    if last.fault and not all(map(_is_listening, targets)):
+    if last.fault and _has_stopped(targets):
         return None
     with _fetch_test_certificates(paths, primary) as (_, _, pairs):
         if not _is_on_own_crl(paths, pairs["newest"]):
@@ -175,19 +175,21 @@ def probe_service(
             if (state := _wait_for_reload(connect, faults, is_reader=is_reader)) in faults:
                 known = tuple(sorted(readers | {path} if is_main else readers))
                 return replace(last, fault=f"{place} {FAULTS[state]}", readers=known)
+            is_excused = last.is_excused(path) and not is_reader
+            must_answer = is_main and not is_excused
+            if state == "silent" and last.fault and (must_answer or _has_stopped(targets)):
+                return None
             if not is_main:
                 continue
             if state in {"newest", "old", "checked"}:
                 passed.add(parsed.port)
                 readers = readers - {path} if state == "checked" else readers | {path}
-            elif last.is_excused(path) and not is_reader:
+            elif is_excused:
                 excused[path] = f"{place} "
                 if state == "open":
                     last = replace(last, made_public=last.made_public | {path})
             elif state != "silent":
                 unchecked[parsed.port] = f"{place} {FAULTS[state]}"
-            elif last.fault:
-                return None
     if readers and not passed:
         moved = (text for port, text in unchecked.items() if port not in last.public_ports)
         kept = "" if last.fault.startswith(tuple(excused.values())) else last.fault
@@ -221,6 +223,10 @@ def _iter_client_paths(
         addresses = (target, *sorted(list_lan_targets(target) if is_on_lan else ()))
         for name, address in product(list_server_names(target, sans), addresses):
             yield name, address, address == target
+
+
+def _has_stopped(targets: Sequence[str]) -> bool:
+    return not all(map(_is_listening, targets))
 
 
 def _is_listening(target: str) -> bool:

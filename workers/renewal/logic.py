@@ -5,7 +5,6 @@ the previous certificate and key are restored, if they exist and the settings al
 is reported until it is fixed.
 """
 
-import functools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Literal
 
@@ -385,22 +384,31 @@ _OVERLOADED = ("HTTP/1.1 429", "HTTP/1.1 5")
 def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CRLState:
     """Infer which CRL a service has loaded from its responses to test certificates.
 
-    A certificate counts as accepted if it gets the same response as this host's own.
+    A certificate counts as accepted if it gets the same response as this host's own. The result is
+    `silent` if the service stops during the test. That closes the open connection just as a refusal
+    does, so a refusal counts only if the service still answers this host and then refuses again.
 
     Args:
         connect: Returns the response for a certificate: `own` (this host's), `newest` (revoked only
             in the newest CRL), `always` (revoked in every CRL) or `none` (no certificate).
     """
-    baseline = connect("own")
+    if (baseline := connect("own")) == REFUSED:
+        baseline = connect("own")
     if baseline == UNREACHABLE:
         return "silent"
     if baseline == REFUSED:
         return "shut"
-    if connect("newest") != baseline:
-        return "newest"
-    if connect("always") != baseline:
-        return "old"
-    return "open" if connect("none") == baseline else "none"
+    states: dict[str, CRLState] = {"newest": "newest", "always": "old", "none": "none"}
+    for which, state in states.items():
+        if (response := connect(which)) == REFUSED:
+            if connect("own") in {REFUSED, UNREACHABLE}:
+                return "silent"
+            response = connect(which)
+        if response == UNREACHABLE:
+            return "silent"
+        if response != baseline:
+            return state
+    return "open"
 
 
 class CRLTest(msgspec.Struct, frozen=True):
@@ -447,20 +455,21 @@ def infer_crl_after_reload(
     means that they get the same error page as this host, which a site may also do on purpose.
     A plain 403 may come from that check too, unless the site is known to read a CRL.
     """
-    connect = functools.cache(connect)
     revoked, own = connect("always"), connect("own")
     if revoked == UNREACHABLE:
         return "silent"
     if judge_refusal(revoked) == "newest":
         return "checked"
+    unused = {"always": revoked, "own": own}
 
     def get_status(which: str) -> ServiceResponse:
+        response = unused.pop(which, None) or connect(which)
         # A rate limit or a failing backend changes the status without regard to the certificate.
-        both = own, connect(which)
+        both = own, response
         is_noise = any(one.startswith(_OVERLOADED) for one in both) and all(
             one.startswith(_OVERLOADED) or judge_refusal(one) == "none" for one in both
         )
-        return (own if is_noise else connect(which))[:STATUS_LENGTH]
+        return (own if is_noise else response)[:STATUS_LENGTH]
 
     state = infer_crl_loaded_by_service(get_status)
     if state in {"none", "open"} and own.startswith("HTTP/") and judge_refusal(revoked) == "shut":

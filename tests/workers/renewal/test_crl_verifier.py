@@ -1,6 +1,8 @@
 """What a port's responses to the test certificates prove after a reload."""
 
 from contextlib import nullcontext
+from functools import partial
+from itertools import chain, repeat
 from unittest.mock import Mock
 
 import pytest
@@ -40,15 +42,55 @@ def test_known_reader_may_refuse_with_403():
     assert logic.infer_crl_after_reload(responses.get, is_reader=True) == "newest"
 
 
+def script(usual, start, interruption):
+    """Answer as in `usual`, but with the responses in `interruption` from connection `start` on."""
+    overrides = chain(repeat(None, start), interruption, repeat(None))
+    return lambda which: next(overrides) or usual[which]
+
+
+INFERENCES = (
+    logic.infer_crl_loaded_by_service,
+    partial(logic.infer_crl_after_reload, is_reader=False),
+)
+CERTIFICATES = ("own", "newest", "always", "none")
+
+
+@pytest.mark.parametrize("infer", INFERENCES)
+@pytest.mark.parametrize("answer", [logic.SILENT, "HTTP/1.1 200"])
+@pytest.mark.parametrize("start", range(4))
+@pytest.mark.parametrize("closed", range(3))
+def test_service_that_stops_during_the_test_proves_nothing(infer, answer, start, closed):
+    stop = chain(repeat(logic.REFUSED, closed), repeat(logic.UNREACHABLE))
+    state = infer(script(dict.fromkeys(CERTIFICATES, answer), start, stop))
+    assert state == "silent" or (state == "shut" and closed == 2 and start < 2)
+
+
+@pytest.mark.parametrize("infer", INFERENCES)
+@pytest.mark.parametrize("start", range(4))
+def test_connection_closed_by_a_restart_is_no_refusal(infer, start):
+    usual = dict.fromkeys(CERTIFICATES, logic.SILENT)
+    assert infer(script(usual, start, [logic.REFUSED])) == "open"
+
+
+@pytest.mark.parametrize("infer", INFERENCES)
+@pytest.mark.parametrize("answer", [logic.SILENT, "HTTP/1.1 200"])
+@pytest.mark.parametrize(("admitted", "state"), list(enumerate(["shut", "newest", "old", "none"])))
+def test_running_service_may_refuse_by_closing_the_connection(infer, answer, admitted, state):
+    responses = dict.fromkeys(CERTIFICATES, logic.REFUSED)
+    responses |= dict.fromkeys(CERTIFICATES[:admitted], answer)
+    assert infer(responses.get) == state
+
+
 PORT = "tcp://127.0.0.2:8443"
 
 
-def probe(monkeypatch, last, states, *, is_listening=True, expects_newest=True):
+def probe(monkeypatch, last, states, *, listens=(True, True), expects_newest=True):
     """Test a port that answers for each name in `states` as given there."""
     fetched = nullcontext((1, "", {"newest": None}))
     monkeypatch.setattr(crl_check, "_fetch_test_certificates", lambda *_: fetched)
     monkeypatch.setattr(crl_check, "_is_on_own_crl", lambda *_: True)
-    monkeypatch.setattr(crl_check, "_is_listening", lambda _: is_listening)
+    listening = iter(listens)
+    monkeypatch.setattr(crl_check, "_is_listening", lambda _: next(listening))
     monkeypatch.setattr(crl_check, "RELOAD_MS", 0)
     monkeypatch.setattr(crl_check, "_make_client_certificate_probe", lambda _, name, *__: name)
     monkeypatch.setattr(logic, "infer_crl_after_reload", lambda name, **_: states[name])
@@ -89,8 +131,17 @@ def test_service_must_go_on_checking_the_crl_under_a_new_name_or_port(
 
 def test_stopping_a_failed_service_is_no_repair(monkeypatch):
     last = logic.CRLTest(PORT, ("new.lan:8443",))
-    assert probe(monkeypatch, last, {"new.lan": "silent"}, is_listening=False) is None
+    assert probe(monkeypatch, last, {"new.lan": "silent"}, listens=[False]) is None
     assert probe(monkeypatch, last, {"new.lan": "silent"}) is None
+
+
+@pytest.mark.parametrize("still_listens", [False, True])
+def test_stopping_before_the_lan_address_is_tested_is_no_repair(monkeypatch, still_listens):
+    paths = [("a.lan", PORT, True), ("b.lan", "tcp://127.0.0.3:8443", False)]
+    monkeypatch.setattr(crl_check, "_iter_client_paths", lambda *_: paths)
+    last, states = logic.CRLTest(PORT, ("a.lan:8443",)), {"a.lan": "newest", "b.lan": "silent"}
+    result = probe(monkeypatch, last, states, listens=[True, still_listens])
+    assert result == (logic.CRLTest("", last.readers) if still_listens else None)
 
 
 @pytest.mark.parametrize("fault", ["", "port 443 admits revoked clients"])
