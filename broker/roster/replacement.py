@@ -16,6 +16,8 @@ from broker.node.logic.deployments import DeploymentTable
 from broker.node.state import NodeState
 from broker.policy.names import make_host_domain_name
 from broker.policy.rules import build_policy_allowed_host_sans
+from broker.settings.probe_target import parse_tls_probe_target
+from broker.settings.validation import is_loopback
 from broker.wire.deployments import CHECK_SITES_MAX, DeploymentReport
 from broker.wire.facts import StandbyRemoved
 from broker.wire.hostname import is_ip_address
@@ -141,9 +143,21 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
     words += (flag for flag, is_set in flags.items() if is_set)
     words += _repeat("--restart" if setup.restart else "--reload", setup.units)
     words += _repeat("--probe", report.probes)
-    return _on_host(
-        *words, note="append its reload command: -- COMMAND" if setup.has_command else ""
-    )
+    notes = []
+    if any(map(_has_machine_address, report.probes)):
+        notes.append("replace the address in --probe if it has changed")
+    if setup.has_command:
+        notes.append("append its reload command: -- COMMAND")
+    return _on_host(*words, note="; ".join(notes))
+
+
+def _has_machine_address(probe: str) -> bool:
+    """Return whether a target has an IP address that may not lead to the new machine."""
+    try:
+        host = parse_tls_probe_target(probe).host
+    except ValueError:  # the host's report is not validated
+        return False
+    return is_ip_address(host) and not is_loopback(host)
 
 
 def _repeat(option: str, values: Iterable[str]) -> list[str]:

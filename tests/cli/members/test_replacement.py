@@ -80,3 +80,30 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
     expected = {"place": PLACE, "owner": "www-data", "reload": ("nginx",), "key": "rsa2048"}
     assert {name: options[name] for name in expected} == expected
     assert ("COMMAND" in advice, "s3cret" in advice) == (True, False)
+
+
+def test_command_that_probes_the_old_machines_address_says_so(make_mesh, certmesh, home):
+    probes = {
+        "lan": ("tcp://127.0.0.1:443", "tcp://10.77.0.1:443"),
+        "six": ("postgresql://[fd00::1]:5432",),
+        "local": ("tcp://127.0.0.1:443", "tcp://[::1]:443"),
+        "named": ("tcp://named.home.arpa:443",),
+        "malformed": ("tcp://",),
+    }
+    mesh = make_mesh("cedar")
+    atlas = ("--home", str(home / "atlas"), "--yes")
+    with running_console(mesh["atlas"].broker):
+        for label in probes:
+            grant = f"cert grant {label} --to cedar --name {label}.home.arpa"
+            assert certmesh(*atlas, *grant.split()).status == Exit.OK
+        mesh["cedar"].deployments = tuple(
+            DeploymentReport(label, "installed", probes=targets, setup=WEB.setup)
+            for label, targets in probes.items()
+        )
+        mesh["cedar"].report_own_certificate()
+        mesh.run(20_000)
+        advice = certmesh(*atlas, "invite", "create", "cedar", "--rejoin").err
+    notes = dict(re.findall(r"cert add (\w+) .*  # (.*)", advice))
+    assert notes.keys() == probes.keys()
+    assert {label for label, note in notes.items() if "--probe" in note} == {"lan", "six"}
+    assert all("COMMAND" in note for note in notes.values())
