@@ -12,7 +12,7 @@ from broker.wire.revocation_checks import HOLDERS_FILE, NO_HOLDERS, RevokedHolde
 from workers.gateway.check import logic
 
 CA_FILE, CRL_FILE, _ = TRUST_FILES
-_UNREADABLE = (OSError, msgspec.MsgspecError, *PARSE_ERRORS)
+_UNREADABLE: tuple[type[Exception], ...] = (OSError, msgspec.MsgspecError, *PARSE_ERRORS)
 
 
 def load(directory: Path) -> logic.Checker:
