@@ -12,7 +12,8 @@ from broker.wire.problems import ProblemCode
 
 _PRIMARY_DOWN = frozenset({ProblemCode.PRIMARY_SILENT, ProblemCode.PRIMARY_UNREACHABLE})
 DATABASE_HINT = (
-    "move PostgreSQL to another machine, or move the ledger back to a file as the manual describes"
+    "move the ledger to a file or to a database on another machine, with the standbys stopped; "
+    "follow the manual's page on PostgreSQL"
 )
 
 
@@ -95,6 +96,10 @@ def _describe_takeover(
     losses = []
     if successor.missed_by:
         losses.append(f"However, {abbreviate_list(successor.missed_by)} cannot reach {host}.")
+    if outlook.database_host:
+        losses.append(
+            f"PostgreSQL is on {outlook.database_host}, so the CA stops if that host fails."
+        )
     if successor.gaps:
         losses.append(f"It would lose {abbreviate_list(gap.title for gap in successor.gaps)}.")
     if outlook.root_key_sharing != "shared" and outlook.root_key == primary:

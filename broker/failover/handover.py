@@ -8,7 +8,7 @@ from broker.core.batch import Batch
 from broker.election.phases import TransitionReason
 from broker.errors import ConflictError
 from broker.failover.gossip import sign_next_leader_heartbeat
-from broker.failover.reachability import explain_unreachable_standby
+from broker.failover.reachability import explain_faulty_standby, explain_unreachable_standby
 from broker.failover.role import apply_election_phase_change, save_election_state_if_changed
 from broker.failover.state import FailoverState
 from broker.node.state import PendingPrimaryHandover
@@ -54,6 +54,7 @@ def list_ready_standbys(failover: FailoverState, now_ms: Millis) -> list[str]:
         and not followers.is_stalled(host, failover.ledger.head.sequence, now_ms)
         and election.contacts.has_contact_since(host, since_ms)
         and not explain_unreachable_standby(failover, host, now_ms)
+        and not explain_faulty_standby(failover, host, now_ms)
     )
 
 

@@ -10,6 +10,9 @@ heartbeats in its role report. An older release does not, and then only the prob
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from broker.errors import ErrorCode
 from broker.failover.state import (
     FailoverState,
     InboundMemberHeartbeats,
@@ -26,6 +29,10 @@ from broker.wire.signed_statements import LastMemberContact
 UNREACHABLE = "unreachable"
 CALLERS_MAX = 16
 """Recent callers to remember. It exceeds how many could become key holders in a few heartbeats."""
+_OWN_FAULTS = frozenset(
+    {ErrorCode.STORAGE, ErrorCode.LEDGER_DAMAGED, ErrorCode.UNAVAILABLE, ErrorCode.TIMEOUT}
+)
+"""Replies to a probe which mean that the peer's ledger or broker does not work."""
 
 
 class StandbyProblem(NamedTuple):
@@ -49,9 +56,14 @@ def update_probe_history(
             excused_ms = before.excused_ms if is_blocked else now_ms
             is_absent = probe.unreached and not (is_blocked and probe.host in failover.role_reports)
             absent_ms = now_ms if is_absent else before.absent_ms
-            histories[probe.host] = ProbeHistory(
+            history = ProbeHistory(
                 before.since_ms, excused_ms, probe.unreached, probe.unreached_here, absent_ms
             )
+            if probe.refusal in _OWN_FAULTS:
+                history = replace(history, fault=probe.error, fault_ms=before.fault_ms or now_ms)
+            elif probe.claim is None:
+                history = replace(history, fault=before.fault, fault_ms=before.fault_ms)
+            histories[probe.host] = history
 
 
 def _has_host_gone_silent(failover: FailoverState, host: str, now_ms: Millis) -> bool:
@@ -153,7 +165,21 @@ def find_standby_problem(
         return StandbyProblem("unready", "it has not been probed yet")
     if reason := _probe_failure_reason(failover, host):
         return StandbyProblem(UNREACHABLE, reason)
+    if reason := explain_faulty_standby(failover, host, now_ms):
+        return StandbyProblem("unready", reason)
     return _detect_members_cannot_reach_standby(failover, host, endpoint, now_ms)
+
+
+def explain_faulty_standby(failover: FailoverState, host: str, now_ms: Millis) -> str:
+    """Return the lasting error that keeps a standby from reporting its role, or "".
+
+    It may still send heartbeats, so it would otherwise be judged by its last report.
+    """
+    history, election = failover.probe_history.get(host), failover.node.election
+    if history is None or history.fault_ms is None or election is None:
+        return ""
+    is_lasting = now_ms - history.fault_ms >= election.config.timing.suspect_primary_after_ms
+    return f"it replies with an error: {history.fault}" if is_lasting else ""
 
 
 def explain_unreachable_standby(failover: FailoverState, host: str, now_ms: Millis) -> str:

@@ -143,6 +143,8 @@ class ProbeHistory(msgspec.Struct, frozen=True):
         error: Why the latest probe failed, or "".
         inbound_error: Why that key holder cannot reach this node, according to its reply.
         absent_ms: When a probe last failed while it was not contacting this node either.
+        fault: The error of its own that it has replied with since its last role report, or "".
+        fault_ms: When it first replied with such an error.
     """
 
     since_ms: Millis
@@ -150,6 +152,8 @@ class ProbeHistory(msgspec.Struct, frozen=True):
     error: str = ""
     inbound_error: str = ""
     absent_ms: Millis | None = None
+    fault: str = ""
+    fault_ms: Millis | None = None
 
 
 class InboundMemberHeartbeats(msgspec.Struct):

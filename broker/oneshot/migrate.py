@@ -102,7 +102,8 @@ def _plan_migration(
     if params.database and settings.broker.database:
         raise ConflictError(
             "cannot migrate directly from one database server to another",
-            hint="use pg_dump and pg_restore, then change broker.database",
+            hint="stop the standbys and move the ledger through a file, so that no host can keep "
+            "using the old database: certmesh ledger migrate file",
         )
     broker_settings = replace(settings.broker, database=params.database)
     return membership.host, replace(settings, broker=broker_settings)

@@ -108,7 +108,7 @@ def test_200_hosts_fit_on_a_page_with_the_broken_first(
         (("ready",), TakeoverOutlook("automatic", "atlas", "declined"), "warn", "only on atlas"),
         (("ready",), TakeoverOutlook("automatic", needs_database=True), "good", "assumes that"),
         (("ready",), TakeoverOutlook("automatic", database_host="atlas"), "warn", "not survive"),
-        (("ready",), TakeoverOutlook("automatic", database_host="s0"), "good", "would take over"),
+        (("ready",), TakeoverOutlook("automatic", database_host="s0"), "warn", "is on s0"),
         (("ready",), None, "plain", "s0 is ready"),
     ],
 )

@@ -41,12 +41,15 @@ def primary_and_standby(postgres_cluster: PostgresCluster) -> Iterator[tuple[Rea
 
 
 @contextmanager
-def start_pair(port: int, database: str) -> Iterator[tuple[RealNode, RealNode]]:
+def start_pair(
+    port: int, database: str, standby_database: str = ""
+) -> Iterator[tuple[RealNode, RealNode]]:
     """Run a primary and its standby."""
     settings = (*FAST_FAILOVER, f'broker.database="{database}"')
     atlas = RealNode.create(port, *settings)
     try:
         atlas.certmesh("up")
+        settings = (*FAST_FAILOVER, f'broker.database="{standby_database or database}"')
         birch = atlas.enroll_new_node("birch", "127.0.0.2", *settings)
         try:
             birch.certmesh("up")
@@ -152,6 +155,44 @@ def test_check_keeps_its_verdicts_after_a_restart_without_the_database(
         eventually(lambda: judge("bob.pem") == "revoked")
     finally:
         atlas.stop_and_delete()
+
+
+def test_standby_that_cannot_log_in_to_the_database_is_not_ready(postgres_cluster) -> None:
+    postgres_cluster.run_sql("CREATE DATABASE locked")
+    postgres_cluster.run_sql("CREATE ROLE birch SUPERUSER LOGIN")
+    urls = postgres_cluster.address("locked"), postgres_cluster.address("locked", "birch")
+    with start_pair(PORT + 8, *urls) as (atlas, _):
+
+        def get_state():
+            return json.loads(atlas.run("standby", "list").stdout)["lines"][1]["state"]
+
+        eventually(lambda: get_state() == "ready")
+        postgres_cluster.run_sql(
+            "ALTER ROLE birch NOLOGIN; COMMIT; "
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'birch'"
+        )
+        eventually(lambda: get_state() == "unready")
+        eventually(lambda: atlas.run("status").returncode == Exit.ATTENTION)
+        assert atlas.run("standby", "step-down", "--yes").returncode == Exit.CONFLICT
+        postgres_cluster.run_sql("ALTER ROLE birch LOGIN")
+        eventually(lambda: get_state() == "ready")
+
+
+def test_two_moves_reach_another_server_and_retire_the_first(postgres_cluster) -> None:
+    for name in ("first", "second"):
+        postgres_cluster.run_sql(f"CREATE DATABASE {name}")
+    first, second = postgres_cluster.address("first"), postgres_cluster.address("second")
+    with start_pair(PORT + 2, first) as (atlas, birch):
+        birch.certmesh("down")
+        eventually(lambda: '"away"' in atlas.run("standby", "list").stdout)
+        assert "ledger migrate file" in atlas.run("ledger", "migrate", second).stdout
+        atlas.certmesh("ledger", "migrate", "file")
+        atlas.certmesh("ledger", "migrate", second)
+        assert postgres_cluster.run_sql("SELECT holder FROM certmesh.lease", "first")[0] == "="
+        birch.certmesh("config", "set", "broker.database", second)
+        birch.certmesh("up")
+        eventually(lambda: '"ready"' in atlas.run("standby", "list").stdout, within_s=90)
+        assert (get_node_role(atlas), get_node_role(birch)) == ("primary", "standby")
 
 
 def test_failed_creator_follows_the_new_primary_back_to_a_file(postgres_cluster) -> None:

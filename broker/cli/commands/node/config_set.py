@@ -35,6 +35,10 @@ def set_(ctx: CLIContext, *, words: tuple[str, ...], dry_run: bool) -> None:
     values = {name: _parse_value(name, text) for name, text in _parse_key_value_arguments(words)}
     _reject_settings_managed_by_other_commands(ctx, values)
     _change_settings_and_print_result(ctx, "config-set", values, dry_run=dry_run)
+    if values.get("broker.database"):
+        ctx.screen.print_note(
+            "all key holders must use the same database; with a copy, there would be two primaries"
+        )
 
 
 @click.command(cls=CommandWithGlobalOptions)
