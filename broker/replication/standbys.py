@@ -360,6 +360,10 @@ def _get_standby_readiness(
         return "unready", "waiting for replication status"
     if report is None or heard_ms is None or now_ms - heard_ms > grace_ms:
         return "away", "no contact for a full grace period"
+    # One database never leases the same or a later term to another node while this one serves.
+    is_rival = report.serving and election.is_serving_as_primary and report.term >= election.term
+    if is_rival and replication.ledger.is_shared:
+        return "unready", "it is the primary of another database; check its broker.database"
     if report.role == "primary":
         return "primary", ""
     followers = None if replication.ledger.is_shared else replication.node.followers

@@ -195,6 +195,21 @@ def test_two_moves_reach_another_server_and_retire_the_first(postgres_cluster) -
         assert (get_node_role(atlas), get_node_role(birch)) == ("primary", "standby")
 
 
+def test_primary_of_a_copied_database_is_reported(postgres_cluster) -> None:
+    postgres_cluster.run_sql("CREATE DATABASE original")
+    with start_pair(PORT + 2, postgres_cluster.address("original")) as (atlas, birch):
+        birch.certmesh("down")
+        atlas.certmesh("down")
+        postgres_cluster.run_sql("CREATE DATABASE copied TEMPLATE original")
+        birch.certmesh("config", "set", "broker.database", postgres_cluster.address("copied"))
+        for node in (atlas, birch):
+            node.run("up")
+        eventually(
+            lambda: any("another database" in one.run("status").stdout for one in (atlas, birch)),
+            within_s=60,
+        )
+
+
 def test_failed_creator_follows_the_new_primary_back_to_a_file(postgres_cluster) -> None:
     postgres_cluster.run_sql("CREATE DATABASE moved")
     with start_pair(PORT + 2, postgres_cluster.address("moved")) as (atlas, birch):
