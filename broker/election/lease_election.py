@@ -31,6 +31,7 @@ class LeaseStatus(msgspec.Struct, frozen=True):
         is_own: This node holds the lease.
         is_free: Any node may acquire the lease.
         successor: The node that the last holder asked to take over.
+        is_retired: The ledger has been moved elsewhere, so no node can acquire the lease again.
     """
 
     host: str
@@ -39,6 +40,7 @@ class LeaseStatus(msgspec.Struct, frozen=True):
     is_own: bool = False
     is_free: bool = False
     successor: str = ""
+    is_retired: bool = False
 
 
 class LeasedElection(election.Election):
@@ -224,6 +226,8 @@ class LeasedElection(election.Election):
         """Return why this standby is unable to take over. It cannot lag behind a shared journal."""
         if self.phase not in election.STANDBY_PHASES:
             return f"its phase is {self.phase}"
+        if self._lease is not None and self._lease.is_retired:
+            return "the ledger has left its database; set broker.database as on the primary"
         return inputs.held or inputs.unready
 
     @override

@@ -53,7 +53,9 @@ def _query_leader_lease(failover: FailoverState, election: LeasedElection, now_m
         record_storage_failure(failover.core, failure)
         return
     assert row is not None
-    lease = LeaseStatus(row.host, row.term, row.left_ms, row.is_own, row.is_free, row.successor)
+    lease = LeaseStatus(
+        row.host, row.term, row.left_ms, row.is_own, row.is_free, row.successor, row.is_retired
+    )
     election.record_lease_query_result(lease, now_ms)
 
 

@@ -337,7 +337,7 @@ class LeaderLeaseRow(msgspec.Struct, frozen=True):
 
     `left_ms` is the remaining time by the server's clock, negative once expired. `is_own` means
     that this node is the last holder, even if the lease has expired, so no other node has written
-    since.
+    since. `is_retired` means that the ledger has been moved out of this database.
     """
 
     host: str
@@ -346,3 +346,4 @@ class LeaderLeaseRow(msgspec.Struct, frozen=True):
     left_ms: int
     is_own: bool
     is_free: bool
+    is_retired: bool = False

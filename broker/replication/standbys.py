@@ -365,7 +365,8 @@ def _get_standby_readiness(
     if is_rival and replication.ledger.is_shared:
         return "unready", "it is the primary of another database; check its broker.database"
     if report.role == "primary":
-        return "primary", ""
+        fault = reachability.explain_faulty_standby(failover, host, now_ms)
+        return "unready" if fault else "primary", fault
     followers = None if replication.ledger.is_shared else replication.node.followers
     if (
         report.promotable

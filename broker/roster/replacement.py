@@ -49,6 +49,8 @@ def _iter_steps(node: NodeState, mesh: MeshRow, member: MemberRow) -> Iterator[R
         yield from (steps.grant, steps.deploy)
     if member.role != "member" or _is_removed_standby(node.ledger, member):
         note = "only if it should hold the CA key again"
+        if node.ledger.is_shared:
+            note += ", and once it is connected to the PostgreSQL database"
         yield _on_key_holder("standby", "nominate", member.host, note=note)
 
 

@@ -96,6 +96,8 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
     """Yield the readiness of the standbys. `nominate_command` is the hint if there are none."""
     if view.node.mesh is None:
         yield Finding(STANDBY, "skip", "this host is not a member of any mesh")
+    elif view.node.storage and not view.standbys:
+        yield Finding(STANDBY, "skip", "the standbys are unknown while the ledger is unavailable")
     elif not standby_text.list_standbys(view.standbys):
         yield Finding(
             STANDBY,
@@ -120,12 +122,14 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
                 standby_text.describe_cut_off_members(standby),
                 hint,
             )
-    else:
-        ready = (
-            standby_text.format_standby_summary(standby)
-            for standby in standby_text.list_standbys(view.standbys)
-        )
+    elif ready := [
+        standby_text.format_standby_summary(standby)
+        for standby in view.standbys
+        if standby.state == "ready"
+    ]:
         yield Finding(STANDBY, "ok", f"{abbreviate_list(ready)} can take over")
+    else:
+        yield Finding(STANDBY, "skip", "no standby is ready yet", "certmesh standby list")
 
 
 def check_peer_discovery(node: DoctorContext) -> Iterator[Finding]:

@@ -78,7 +78,8 @@ class LeaderLease:
         if release != self._release:
             raise session.DatabaseError(f"the database schema has changed to version {release}")
         is_free = holder in {"", NO_HOLDER} or left_ms <= 0
-        return LeaderLeaseRow(host, term, successor, left_ms, holder == self._node, is_free)
+        is_own, is_retired = holder == self._node, holder.startswith("=")
+        return LeaderLeaseRow(host, term, successor, left_ms, is_own, is_free, is_retired)
 
     def _update_lease_row(self, session: PostgresSession, statement: str, term: int) -> bool:
         parameters = (self._duration_ms, self._node, self._host, term, self._release)

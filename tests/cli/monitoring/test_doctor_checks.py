@@ -222,6 +222,7 @@ def test_standby_check_reports_ready_missing_locked_and_unreachable_standbys() -
         ("skip", "no standby is configured, so failover is not possible")
     ]
     assert standby_findings(sample_primary_entry(), standby("nas", "locked"))[0][0] == "warn"
+    assert standby_findings(sample_primary_entry(), standby("nas", "primary"))[0][0] == "skip"
     shut = standby("nas", "unreachable", reason="unreachable at 10.0.0.2:7643", hint="open it")
     (found,) = failover.evaluate_standby_readiness(
         status(standbys=(sample_primary_entry(), shut)), "nominate"

@@ -157,25 +157,32 @@ def test_check_keeps_its_verdicts_after_a_restart_without_the_database(
         atlas.stop_and_delete()
 
 
-def test_standby_that_cannot_log_in_to_the_database_is_not_ready(postgres_cluster) -> None:
-    postgres_cluster.run_sql("CREATE DATABASE locked")
-    postgres_cluster.run_sql("CREATE ROLE birch SUPERUSER LOGIN")
-    urls = postgres_cluster.address("locked"), postgres_cluster.address("locked", "birch")
-    with start_pair(PORT + 8, *urls) as (atlas, _):
+def get_standby_state(node: RealNode) -> str:
+    lines = json.loads(node.run("standby", "list").stdout).get("lines", ())
+    return next((line["state"] for line in lines if line["role"] == "standby"), "")
 
-        def get_state():
-            return json.loads(atlas.run("standby", "list").stdout)["lines"][1]["state"]
 
-        eventually(lambda: get_state() == "ready")
+@pytest.mark.parametrize("role", ["standby", "primary"])
+def test_key_holder_that_cannot_log_in_to_the_database_is_not_ready(postgres_cluster, role) -> None:
+    name = f"locked_{role}"
+    postgres_cluster.run_sql(f"CREATE DATABASE {name}")
+    postgres_cluster.run_sql(f"CREATE ROLE {name} SUPERUSER LOGIN")
+    urls = postgres_cluster.address(name), postgres_cluster.address(name, name)
+    with start_pair(PORT + 8, *urls) as (atlas, birch):
+        eventually(lambda: get_standby_state(atlas) == "ready")
+        if role == "primary":
+            atlas.certmesh("standby", "step-down", "--yes")
+            eventually(lambda: (get_node_role(birch), get_standby_state(birch)) == (role, "ready"))
         postgres_cluster.run_sql(
-            "ALTER ROLE birch NOLOGIN; COMMIT; "
-            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'birch'"
+            f"ALTER ROLE {name} NOLOGIN; COMMIT; SELECT pg_terminate_backend(pid) "  # noqa: S608 (constant)
+            f"FROM pg_stat_activity WHERE usename = '{name}'"
         )
-        eventually(lambda: get_state() == "unready")
+        eventually(lambda: get_node_role(atlas) == "primary", within_s=60)
+        eventually(lambda: get_standby_state(atlas) == "unready")
         eventually(lambda: atlas.run("status").returncode == Exit.ATTENTION)
         assert atlas.run("standby", "step-down", "--yes").returncode == Exit.CONFLICT
-        postgres_cluster.run_sql("ALTER ROLE birch LOGIN")
-        eventually(lambda: get_state() == "ready")
+        postgres_cluster.run_sql(f"ALTER ROLE {name} LOGIN")
+        eventually(lambda: get_standby_state(atlas) == "ready")
 
 
 def test_two_moves_reach_another_server_and_retire_the_first(postgres_cluster) -> None:
@@ -189,6 +196,10 @@ def test_two_moves_reach_another_server_and_retire_the_first(postgres_cluster) -
         atlas.certmesh("ledger", "migrate", "file")
         atlas.certmesh("ledger", "migrate", second)
         assert postgres_cluster.run_sql("SELECT holder FROM certmesh.lease", "first")[0] == "="
+        birch.run("up")
+        for node in (birch, atlas):
+            eventually(lambda node=node: "has left" in node.run("standby", "list").stdout)
+            assert get_standby_state(node) == "unready"
         birch.certmesh("config", "set", "broker.database", second)
         birch.certmesh("up")
         eventually(lambda: '"ready"' in atlas.run("standby", "list").stdout, within_s=90)

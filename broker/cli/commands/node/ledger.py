@@ -70,10 +70,10 @@ def migrate(ctx: CLIContext, *, place: str) -> int:
 def _confirm_failover_risk(ctx: CLIContext) -> None:
     """Warn about standbys that could take over during the migration, and confirm if interactive."""
     try:
-        standbys = ctx.create_api_client().call(ListStandbys()).lines
+        view = ctx.create_api_client().call(ListStandbys())
     except MeshError:
         return  # the node is already stopped, so any failover has happened
-    ready = [standby.host for standby in standbys if standby.state == "ready"]
+    ready = [one.host for one in view.lines if one.state == "ready" and one.host != view.host]
     if not ready:
         return
     ctx.screen.warn(
