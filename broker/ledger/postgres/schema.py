@@ -18,6 +18,9 @@ _MIGRATION_LOCK = 0x434D4C47
 _SET_TIMEOUTS = "SET lock_timeout = '4s'; SET idle_in_transaction_session_timeout = '10s'"
 """A node that stalls in a transaction is disconnected, which unlocks the lease row."""
 _CREATE_RELEASE_TABLE = "CREATE TABLE release (number INTEGER PRIMARY KEY) STRICT"
+_ADVANCE_OUTBOX_SEQUENCE = """SELECT setval('notices_number_seq', max(number)) FROM notices
+    HAVING max(number) >= (SELECT last_value + CAST(is_called AS INT) FROM notices_number_seq)"""
+"""Rows that are copied from a file keep their numbers, which does not advance the sequence."""
 
 
 SUPPORTED_ENCODINGS = frozenset({"UTF8", "SQL_ASCII", ""})
@@ -39,6 +42,7 @@ def create_or_migrate_schemas(session: PostgresSession, node_id: str) -> None:
     session.execute("SELECT pg_advisory_xact_lock(?)", (_MIGRATION_LOCK,))
     _create_or_migrate_shared_schema(session, node_id)
     _create_or_migrate_node_schema(session, schema)
+    session.execute_script(_ADVANCE_OUTBOX_SEQUENCE)
     session.commit()
 
 

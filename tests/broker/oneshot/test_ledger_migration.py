@@ -18,6 +18,7 @@ from broker.settings.sections import Settings
 from broker.wire.cross_sign_and_migrate import LedgerMigrationParams
 from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
+from broker.wire.notifications import Notification
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason
 from tests.support.mesh.in_process_broker import InProcessBroker
@@ -50,6 +51,22 @@ def dump_and_close_ledger(ledger: Ledger) -> tuple[JournalHead, object]:
     """Return the ledger's head and table contents, and close it."""
     with closing(ledger):
         return ledger.head, projection.dump_derived_tables(ledger._connection)
+
+
+def test_outbox_accepts_new_entries_after_a_migration(stopped_broker, empty_database_url) -> None:
+    def enqueue(ledger, notice_id):
+        with closing(ledger):
+            notice = Notification(notice_id, "hook.failed", "warning", 1, "home", "atlas", "a", "b")
+            ledger.enqueue_notification(notice, ["webhook"])
+            return ledger._connection.execute("SELECT number FROM notices ORDER BY 1").fetchall()
+
+    paths = stopped_broker.paths
+    enqueue(open_sqlite_ledger(stopped_broker), "aa")
+    params = LedgerMigrationParams(empty_database_url)
+    migrate_ledger_to_other_backend(stopped_broker.settings, paths, params)
+    settings = settings_with_database_url(stopped_broker.settings, empty_database_url)
+    enqueue(open_local_ledger(settings, paths, node="atlas"), "bb")
+    assert enqueue(open_local_ledger(settings, paths, node="atlas"), "cc") == [(1,), (2,), (3,)]
 
 
 def test_migration_to_postgresql_and_back_loses_nothing(
