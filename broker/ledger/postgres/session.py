@@ -89,13 +89,15 @@ class PostgresSession:
         self._backend_pid = int(row[0]) if row else 0
         self.is_pooled = self._backend_pid != self._raw.info.backend_pid
         """Whether a connection pooler is in use, detected by its synthetic backend PID."""
-        self.server_address = self._find_server_address(row[1] if row else None)
+        self.server_address = self._find_server_address(target, row[1] if row else None)
         """See `Backend.server_address`."""
 
-    def _find_server_address(self, reported: str | None) -> str:
+    def _find_server_address(self, target: str, reported: str | None) -> str:
         """Prefer the address that was dialed, unless it is local and so may be that of a proxy."""
         info = self._raw.info
-        if any("," in info.get_parameters().get(key, "") for key in ("host", "hostaddr")):
+        # psycopg gives libpq one host of the URL at a time, but not those of a service file.
+        given = info.get_parameters() | conninfo_to_dict(target)
+        if any("," in str(given.get(key, "")) for key in ("host", "hostaddr")):
             return ""
         known = filter(None, (info.hostaddr, reported))
         return next((one for one in known if not ipaddress.ip_address(one).is_loopback), LOCAL)

@@ -1,6 +1,7 @@
 """Failover between in-process brokers that share one ledger on a real PostgreSQL server."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -10,6 +11,7 @@ from cryptography.x509 import ocsp
 
 from broker.authority.rollover_readiness import list_standbys_without_next_ca_key
 from broker.errors import NotPrimaryError, StorageError
+from broker.ledger.backend import LOCAL
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
 from broker.wire.failover import (
@@ -127,6 +129,15 @@ def test_status_names_the_key_holder_that_runs_the_database(mesh: InProcessMesh)
         birch.broker.ledger._backend.connection.server_address = address
         outlook = status(birch).takeover
         assert (outlook.needs_database, outlook.database_host) == (True, host)
+
+
+def test_url_with_several_hosts_has_no_single_server(cluster: PostgresCluster) -> None:
+    from broker.ledger.postgres.session import PostgresSession  # noqa: PLC0415 (needs psycopg)
+
+    url = cluster.address()
+    for target, address in ((url, LOCAL), (f"{url},{cluster.directory}", "")):
+        with closing(PostgresSession(target)) as session:
+            assert session.server_address == address
 
 
 def test_network_partition_causes_no_takeover_on_shared_ledger(mesh: InProcessMesh) -> None:
