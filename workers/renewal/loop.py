@@ -185,6 +185,8 @@ class RenewalLoop:
                 answer = ctx.ask(wire.LeaseWork(), wire.LeaseWorkReply)
                 if answer.lease is None:
                     return answer.next_in_ms
+                # The item may exist because the trusted roots changed during this iteration.
+                membership = self._reload_membership_file() or membership
                 job = self._get_local_runner_or_release_lease(ctx, membership, answer.lease)
                 if isinstance(answer.lease.item, wire.RenewMember):
                     self._get_push_renewal_runner(ctx, job).run(answer.lease, stats)

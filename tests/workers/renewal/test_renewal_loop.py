@@ -328,6 +328,27 @@ def test_primary_renews_its_own_certificate_through_its_broker(
     assert order.index(CompleteWork) > len(order) - 1 - order[::-1].index(ReportOwnCertificate)
 
 
+def test_renewal_installs_a_root_that_became_trusted_during_the_iteration(
+    paths: Paths, ca: SmallCA, certificate_store: CertificateStore
+) -> None:
+    next_ca = SmallCA()
+    work = RenewOwnCertificate("nas", (), via_broker=True, primary=None)
+    with WorkQueueBroker(paths, ca, work) as broker:
+        lease = broker.answers[LeaseWork]
+
+        def start_rollover_and_lease(request):
+            before = msgspec.json.decode(paths.membership.read_bytes(), type=Membership)
+            after = msgspec.structs.replace(before, other_roots=(next_ca.root_pem,))
+            paths.membership.write_bytes(msgspec.json.encode(after))
+            return lease(request)
+
+        broker.answers[LeaseWork] = start_rollover_and_lease
+        run_one_renewal_iteration(paths)
+    report = broker.received_requests(ReportOwnCertificate)[-1]
+    assert report.serial == read_live_certificate_serial(certificate_store)
+    assert report.roots == (ca.pin, next_ca.pin)
+
+
 def test_node_without_a_certificate_obtains_its_first_one(paths: Paths, ca: SmallCA) -> None:
     write_membership_file(paths, ca)
     work = RenewOwnCertificate("nas", (), via_broker=True, primary=None)
