@@ -1,5 +1,6 @@
 """Connect the subsystems to the core dispatcher."""
 
+from collections.abc import Callable
 from functools import partial
 
 from broker import handlers
@@ -25,7 +26,9 @@ from broker.wire.messages import AnyReply
 
 
 def build_dispatcher(
-    subsystems: Subsystems, service_users: ServiceUIDAllowlist | None = None
+    subsystems: Subsystems,
+    service_users: ServiceUIDAllowlist | None = None,
+    require_served: Callable[[Caller, Request], None] | None = None,
 ) -> Dispatcher:
     """Build the request dispatcher for this node.
 
@@ -33,6 +36,7 @@ def build_dispatcher(
         subsystems: The state of this broker run.
         service_users: The Unix user allowed to act as each service. None allows any user, for
             tests.
+        require_served: Raises for a request that this broker cannot serve yet.
     """
     processes, meter = subsystems.processes, subsystems.core.meter
 
@@ -40,6 +44,8 @@ def build_dispatcher(
         batch: Batch, caller: Caller, request: Request, handler: RequestHandler
     ) -> Request:
         request = authorize_request(processes, batch, caller, request, handler, service_users)
+        if require_served is not None:
+            require_served(caller, request)
         forwarding.reject_if_applied(subsystems.replication, caller, handler)
         return request
 

@@ -14,7 +14,7 @@ from broker.clock import boottime_ms
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.caller import Tick
 from broker.core.lockout_store import save_failed_auth_attempt_counts
-from broker.core.storage_health import check_disk_full_or_recovered
+from broker.core.storage_health import check_disk_full_or_recovered, request_sync_if_offline
 from broker.enrollment.approvals import expire_undecided_join_requests
 from broker.errors import DeadlineError, MeshError
 from broker.failover import fencing, restored_services, role, rollback
@@ -115,6 +115,7 @@ class PeriodicTasks:
             self._next_storage_check_ms = Millis(now_ms + SLOW_INTERVAL_MS)
             # Run these first: if the ledger is not writable, a later task aborts the batch.
             check_disk_full_or_recovered(subsystems.core, now_ms)
+            request_sync_if_offline(subsystems.core, batch, now_ms)
             update_storage_alert(subsystems.notifications, batch, now_ms)
         run_periodic_failover_tasks(subsystems.failover, batch, now_ms)
         revocation_adoption.continue_recovery(subsystems.node, batch, now)

@@ -1,7 +1,8 @@
 """Run the broker: take the lock, open the ledger, bind the sockets and start the loop."""
 
-import select
 import sys
+from contextlib import closing, nullcontext, suppress
+from functools import partial
 
 import zmq
 
@@ -23,12 +24,10 @@ from broker.runtime.logs import log, setup_logs
 from broker.runtime.paths import Paths
 from broker.runtime.signals import StopSignal
 from broker.runtime.sockets import bind_control_router, bind_event_publisher, bind_request_router
-from broker.runtime.startup_status import clear_startup_status, write_startup_status
 from broker.settings.sections import Settings
 from broker.settings.users import get_uids_by_service
-from broker.subsystems import build_subsystems
-
-DATABASE_RETRY_S = 2.0
+from broker.subsystems import Subsystems, build_subsystems, build_waiting_subsystems
+from broker.waiting import DatabaseWait
 
 
 def run_broker_until_stopped(settings: Settings, paths: Paths) -> int:
@@ -55,66 +54,75 @@ def _make_run_directory(paths: Paths) -> None:
 
 
 def _serve_with_lock_held(settings: Settings, paths: Paths) -> int:
-    ledger = _open_ledger_with_retry(settings, paths)
+    ledger = _open_ledger(settings, paths)
     if ledger is None:
         return Exit.OK
-    subsystems = build_subsystems(settings, paths, ledger)
-    service_users = ServiceUIDAllowlist(get_uids_by_service(settings.users))
+    with closing(ledger):
+        _serve(build_subsystems(settings, paths, ledger))
+    log(EventName.PROCESS_STOPPING, reason="stop requested")
+    return Exit.OK
+
+
+def _serve(subsystems: Subsystems, wait: DatabaseWait | None = None) -> None:
+    """Bind the sockets, and serve until a stop signal or until `wait` has opened the ledger."""
+    paths = subsystems.core.paths
+    service_users = ServiceUIDAllowlist(get_uids_by_service(subsystems.core.settings.users))
     with StopSignal() as stop, zmq.Context() as context:
         control = bind_control_router(context, paths.control_socket, service_users.allowed_uids)
         requests = bind_request_router(context, paths.requests_socket, service_users.allowed_uids)
         events = bind_event_publisher(context, paths.events_socket, service_users.allowed_uids)
-        log(EventName.BROKER_STARTED, role=subsystems.node.role, ca=subsystems.authority.keys.state)
+        if wait is None:
+            role, keys = subsystems.node.role, subsystems.authority.keys
+            log(EventName.BROKER_STARTED, role=role, ca=keys.state)
         try:
             listeners = {
                 paths.control_socket: control,
                 paths.requests_socket: requests,
                 paths.events_socket: events,
             }
+            listener = open_remote_worker_listener(subsystems.processes)
             with (
-                open_remote_worker_listener(subsystems.processes) as remote,
+                nullcontext() if wait else listener as remote,
                 open_fd_exhaustion_guard(context, listeners) as fd_guard,
             ):
                 sockets = {"control": control, "requests": requests, "events": events}
-                request_dispatcher = build_dispatcher(subsystems, service_users)
+                require_served = wait.require_served if wait else None
                 BrokerLoop(
-                    request_dispatcher,
-                    PeriodicTasks(subsystems),
+                    build_dispatcher(subsystems, service_users, require_served),
+                    wait or PeriodicTasks(subsystems),
                     **sockets,
                     remote=remote,
                     fd_guard=fd_guard,
-                ).run(stop)
+                ).run(stop, lambda: wait is not None and wait.ledger is not None)
+                if wait is not None and stop.requested():
+                    wait.cancel()
         finally:
             for socket in (control, requests, events):
                 socket.close()
-            ledger.close()
-    log(EventName.PROCESS_STOPPING, reason="stop requested")
-    return Exit.OK
 
 
-def _open_ledger_with_retry(settings: Settings, paths: Paths) -> Ledger | None:
+def _open_ledger(settings: Settings, paths: Paths) -> Ledger | None:
     """Open the ledger, waiting for its database server. Return None if stopped while waiting.
 
     The server may start later than this machine, and giving up would need manual intervention. A
     SQLite file that cannot be opened is not retried.
     """
+    name = get_local_node_name(settings)
+    open_ledger = partial(ledger_factory.open_and_verify, settings, paths, node=name)
     if not settings.broker.database:
-        return ledger_factory.open_and_verify(settings, paths, node=get_local_node_name(settings))
+        with suppress(OSError):
+            paths.offline_copy.unlink()
+        return open_ledger()
     ledger_factory.reject_two_backends(settings, paths)
-    last_detail = ""
+    ledger: Ledger | None
     try:
-        with StopSignal() as stop:
-            while True:
-                try:
-                    return ledger_factory.open_and_verify(
-                        settings, paths, node=get_local_node_name(settings)
-                    )
-                except StorageError as error:
-                    if error.detail != last_detail:
-                        log(EventName.STORAGE_FAILED, detail=error.detail, hint=error.hint)
-                        write_startup_status(paths, error)
-                    last_detail = error.detail
-                if select.select([stop], [], [], DATABASE_RETRY_S)[0] and stop.requested():
-                    return None
-    finally:
-        clear_startup_status(paths)
+        ledger = open_ledger()
+    except StorageError as failure:
+        with ledger_factory.open_scratch_ledger(paths, node=name) as scratch:
+            member = build_waiting_subsystems(settings, paths, scratch)
+            wait = DatabaseWait(member, open_ledger, failure)
+            _serve(member, wait)
+        ledger = wait.ledger
+    if ledger is not None:
+        ledger.use_offline_copy(paths.offline_copy)
+    return ledger

@@ -99,6 +99,16 @@ def build_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subsys
     return subsystems
 
 
+def build_waiting_subsystems(settings: Settings, paths: Paths, scratch: Ledger) -> Subsystems:
+    """Create those of a plain member; see `broker.waiting`. The CA key stays on disk."""
+    subsystems = _create_subsystems(settings, paths, scratch)
+    _connect_callbacks(subsystems)
+    reload_saved_bundle(subsystems.authority)
+    load_remembered_revocations(subsystems.authority)
+    restore_election_from_saved_state(subsystems.failover, boottime_ms())
+    return subsystems
+
+
 def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subsystems:
     common = (settings, paths, ledger)
     boot = int.from_bytes(ledger.get_local_value(LOCAL_BOOT) or b"\0") + 1

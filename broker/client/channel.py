@@ -3,13 +3,11 @@
 from typing import Any, Protocol
 
 import zmq
-from typing_extensions import override
 
 from broker.client.protocol import broker_unavailable_error
 from broker.errors import MeshError, UnavailableError
 from broker.runtime.paths import Paths
 from broker.runtime.sockets import connect_dealer
-from broker.runtime.startup_status import read_startup_status
 
 PlainContext = zmq.Context["zmq.Socket[bytes]"]
 READABLE, WRITABLE = int(zmq.POLLIN), int(zmq.POLLOUT)
@@ -73,28 +71,6 @@ class Channel:
         self.socket.close(linger=0)
 
 
-class WaitingForLedgerError(UnavailableError):
-    """The broker process is running but has not been able to open its database yet."""
-
-
-class LocalChannel(Channel):
-    """A channel to the local broker."""
-
-    def __init__(self, socket: "zmq.Socket[bytes]", paths: Paths) -> None:
-        super().__init__(socket)
-        self._paths = paths
-
-    @override
-    def unreachable_error(self, timeout_ms: int) -> UnavailableError:
-        """Build the broker-unreachable error, with the reason for a delayed start if known."""
-        status = read_startup_status(self._paths)
-        return (
-            broker_unavailable_error(timeout_ms)
-            if status is None
-            else WaitingForLedgerError(status.detail, hint=status.hint)
-        )
-
-
 class Connector(Protocol):
     """Opens a client's channels to a broker."""
 
@@ -112,10 +88,6 @@ class LocalConnector:
     def open_channels(self, context: PlainContext, identity: bytes) -> tuple[Channel, Channel]:
         """Open both channels with one identity, so that READY on one registers both."""
         return (
-            LocalChannel(
-                connect_dealer(context, self._paths.control_socket, identity), self._paths
-            ),
-            LocalChannel(
-                connect_dealer(context, self._paths.requests_socket, identity), self._paths
-            ),
+            Channel(connect_dealer(context, self._paths.control_socket, identity)),
+            Channel(connect_dealer(context, self._paths.requests_socket, identity)),
         )

@@ -105,9 +105,19 @@ class Batch:
         self._ledger.store_reply(request_id, reply, self.now)
 
     def set_node_local_value(self, key: str, value: bytes) -> None:
-        """Store a durable node-local value that is not part of the journal."""
+        """Store a durable node-local value that is not part of the journal.
+
+        A value that only the offline copy can take is stored at once, and is never rolled back.
+        """
+        ledger = self._ledger
+        if ledger.is_copied(key) and ledger.is_offline:
+            self.writes += 1
+            ledger.copy_local_value(key, value, is_stored=False)
+            return
         self._begin_transaction_if_needed()
-        self._ledger.set_local_value(key, value)
+        ledger.set_local_value(key, value)
+        if ledger.is_copied(key):
+            self.after_commit.append(partial(ledger.copy_local_value, key, value, is_stored=True))
 
     def set_term(self, term: int) -> None:
         """Use a higher election term for all later journal entries of this batch."""

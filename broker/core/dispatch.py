@@ -153,7 +153,7 @@ class Dispatcher:
             self._hooks.on_handled(request, None)
             return None
         self._hooks.on_handled(request, reply)
-        if _should_store_reply_for_retries(
+        if self._uses_stored_replies(bound.handler) and _should_store_reply_for_retries(
             bound.handler, reply, wrote=batch.writes > writes_before
         ):
             batch.store_reply(
@@ -271,11 +271,15 @@ class Dispatcher:
         self, batch: Batch, caller: Caller, request: Request, bound: BoundHandler
     ) -> AnyReply | DeferredReply:
         request = self._hooks.admit(batch, caller, request, bound.handler)
-        if bound.handler.remembered:
+        if self._uses_stored_replies(bound.handler):
             stored_reply = self.core.ledger.stored_reply(caller.request_id)
             if stored_reply is not None:
                 return wire.decode_reply_envelope([wire.VERSION_FRAME, stored_reply]).reply
         return bound.handle(batch, caller, request)
+
+    def _uses_stored_replies(self, handler: RequestHandler) -> bool:
+        """Without the database, work can still be completed: its lease rejects a repetition."""
+        return handler.remembered and not (handler.always and self.core.ledger.is_offline)
 
 
 def _should_store_reply_for_retries(
@@ -290,4 +294,4 @@ def _should_store_reply_for_retries(
     retryable = isinstance(reply, ErrorReply) and (
         reply.retry_after_ms > 0 or reply.code in _RETRYABLE_CODES
     )
-    return wrote and handler.remembered and not retryable
+    return wrote and not retryable

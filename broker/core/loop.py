@@ -9,7 +9,7 @@ next deadline.
 """
 
 from collections import deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Any, Protocol
 
 import zmq
@@ -110,8 +110,8 @@ class BrokerLoop:
         self._postponed: dict[object, deque[IncomingMessage]] = {s: deque() for s in self._sockets}
         self._served_ms = 0
 
-    def run(self, stop: StopSignal) -> None:
-        """Serve until the stop signal, then handle one last batch and flush pending state."""
+    def run(self, stop: StopSignal, is_done: Callable[[], bool] = bool) -> None:
+        """Serve until the stop signal or `is_done`, then handle one last batch and flush."""
         poller = zmq.Poller()
         for socket in self._sockets:
             poller.register(socket, zmq.POLLIN)
@@ -121,7 +121,7 @@ class BrokerLoop:
             poller.register(socket, zmq.POLLIN)
         ledger = self._dispatcher.core.ledger
         ledger.set_read_callback_for_slow_commits(self._serve_reads_during_commit)
-        while True:
+        while not is_done():
             self._sync_poller_with_remote_sockets(poller)
             ready = {item for item, _ in poller.poll(self._compute_poll_timeout_ms())}
             if self._fd_guard is not None:

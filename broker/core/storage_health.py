@@ -8,26 +8,35 @@ import os
 from contextlib import suppress
 
 from broker.clock import boottime_ms, wall_clock_s
+from broker.core.batch import Batch
 from broker.core.state import CoreState, StorageFailure
 from broker.errors import StorageError
 from broker.ledger.backend import NOTHING_WRITTEN
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
+from broker.wire.events import RosterSyncRequested
 
 LOW_SPACE_BYTES = 4 * 1024 * 1024
 """Below this much free space, test whether the disk still accepts writes."""
+OFFLINE_SYNC_INTERVAL_MS = 5_000
 LOG_INTERVAL_MS = 600_000
 """Minimum interval between log lines for one failure, which can recur several times a second."""
 
 
 def record_storage_failure(core: CoreState, failure: StorageError) -> None:
-    """Record a failed ledger write. The first cause is kept until storage recovers."""
+    """Record a failed ledger write.
+
+    The first cause is kept until storage recovers, except that a database server gives the reason
+    for a lost connection only when the node connects again.
+    """
     now_ms = boottime_ms()
     core.storage_failed_ms = now_ms
+    detail = failure.detail.removesuffix(NOTHING_WRITTEN)
     if core.storage is None:
-        detail = failure.detail.removesuffix(NOTHING_WRITTEN)
         core.storage = StorageFailure(now_ms, wall_clock_s(), detail, failure.hint)
+    elif core.ledger.is_offline:
+        core.storage = StorageFailure(core.storage.since_ms, core.storage.at, detail, failure.hint)
     count = core.error_throttle.count_occurrences_unless_throttled(
         ("storage", failure.detail), now_ms, LOG_INTERVAL_MS
     )
@@ -49,6 +58,14 @@ def check_disk_full_or_recovered(core: CoreState, now_ms: Millis) -> None:
     if core.storage is not None:
         log(EventName.STORAGE_RECOVERED, took_s=(now_ms - core.storage.since_ms) // 1000)
         core.storage = None
+
+
+def request_sync_if_offline(core: CoreState, batch: Batch, now_ms: Millis) -> None:
+    """Without its database, a node hears of no new trust bundle, so it has to keep asking."""
+    if core.ledger.is_offline and core.error_throttle.allow(
+        "offline sync", now_ms, OFFLINE_SYNC_INTERVAL_MS
+    ):
+        batch.publish(RosterSyncRequested(), even_on_rollback=True)
 
 
 def _is_low_on_space(core: CoreState) -> bool:

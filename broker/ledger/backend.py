@@ -89,6 +89,10 @@ class Backend(Protocol):
         """Whether other nodes read and write the same journal."""
 
     @property
+    def has_server(self) -> bool:
+        """Whether a session with a database server is open."""
+
+    @property
     def server_address(self) -> str:
         """The IP address of the database's only server, `LOCAL`, or "" if it has none or many."""
 

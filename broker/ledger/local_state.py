@@ -4,7 +4,11 @@ Writes join the open transaction if there is one, and otherwise commit on their 
 """
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
+from typing_extensions import override
+
+from broker.ledger import offline_copy
 from broker.ledger.incarnation import INCARNATION_KEY, TERM_KEY
 from broker.ledger.transactions import Store
 
@@ -16,6 +20,44 @@ _SET = """INSERT INTO local VALUES (?1, ?2) ON CONFLICT (key) DO UPDATE SET valu
 
 class LocalState(Store):
     """Access to the node-local tables."""
+
+    _copy: offline_copy.OfflineCopy | None = None
+
+    def use_offline_copy(self, path: Path) -> None:
+        """Keep `offline_copy.KEYS` usable without the database server. Only the broker may."""
+        self._copy = copy = offline_copy.OfflineCopy(path)
+        if not self.is_offline and not copy.is_ahead:
+            stored = {key: self.get_local_value(key) for key in offline_copy.KEYS}
+            copy.save({key: value for key, value in stored.items() if value}, is_ahead=False)
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether the offline copy is standing in for the database."""
+        return self._copy is not None and not self._backend.has_server
+
+    def is_copied(self, key: str) -> bool:
+        """Return whether the offline copy holds the value of `key`."""
+        return self._copy is not None and key in offline_copy.KEYS
+
+    def copy_local_value(self, key: str, value: bytes, *, is_stored: bool) -> None:
+        """Update the offline copy. Unless `is_stored`, the database gets the value later."""
+        assert self._copy is not None
+        is_ahead = self._copy.is_ahead or not is_stored
+        self._copy.save({**self._copy.values, key: value}, is_ahead=is_ahead)
+
+    @override
+    def begin(self) -> None:
+        """Begin a transaction, after committing the values that changed during an outage."""
+        super().begin()
+        if self._copy is not None and self._copy.is_ahead and not self.is_offline:
+            try:
+                for key, value in self._copy.values.items():
+                    self.set_local_value(key, value)
+                self.commit()
+            finally:
+                self.rollback()  # after a failure, the caller expects no transaction to be open
+            self._copy.save(self._copy.values, is_ahead=False)
+            super().begin()
 
     @property
     def incarnation(self) -> str:
@@ -44,6 +86,8 @@ class LocalState(Store):
             self._term = term
 
     def get_local_value(self, key: str) -> bytes | None:
+        if self._copy and key in offline_copy.KEYS and (self.is_offline or self._copy.is_ahead):
+            return self._copy.values.get(key)
         row = self._fetch_one("SELECT value FROM local WHERE key = ?", (key,))
         return None if row is None else bytes(row[0])
 

@@ -67,13 +67,30 @@ def open_local_ledger(
     return ledger
 
 
+@contextmanager
+def open_scratch_ledger(paths: Paths, *, node: str) -> Iterator[Ledger]:
+    """Yield an empty ledger that is deleted afterward, and keeps only the offline copy."""
+    path = paths.broker_runtime_dir / "scratch.db"
+    _remove_ledger_file(path)
+    try:
+        with closing(Ledger.open(path, node=node)) as ledger:
+            ledger.use_offline_copy(paths.offline_copy)
+            yield ledger
+    finally:
+        _remove_ledger_file(path)
+
+
+def _remove_ledger_file(path: Path) -> None:
+    for name in (path.name, f"{path.name}-wal", f"{path.name}-shm"):
+        path.with_name(name).unlink(missing_ok=True)
+
+
 def _remove_empty_file(paths: Paths) -> None:
     """Delete a zero-length ledger left by a power failure, on a member, which has no journal."""
     path = paths.ledger
     if paths.authority.exists() or not path.exists() or path.stat().st_size:
         return
-    for name in (path.name, f"{path.name}-wal", f"{path.name}-shm"):
-        path.with_name(name).unlink(missing_ok=True)
+    _remove_ledger_file(path)
     log(EventName.FILE_MENDED, file=str(path), detail="the file was empty")
 
 

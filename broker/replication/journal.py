@@ -17,6 +17,7 @@ from broker.failover.takeover import promote_to_primary
 from broker.ledger.journal_pages import build_rows_from_replicated_entries, get_journal_position
 from broker.ledger.rows import JournalRow
 from broker.node import peer_auth
+from broker.node.state import NodeState
 from broker.pki import key_transfer
 from broker.replication import long_poll
 from broker.replication.logic import pages
@@ -81,6 +82,8 @@ def get_next_replication_task(
     """Return the next fetch or submit task for this node's roster-sync worker."""
     failover = replication.failover
     node = replication.node
+    if replication.ledger.is_offline and node.membership is not None:
+        return _plan_without_database(node)
     sync_role_with_roster(failover, batch, caller.now_ms)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
@@ -111,6 +114,13 @@ def get_next_replication_task(
         report=revocation_memory.pick_proof_for_primary(node, caller.now_ms),
         retry_report=True,
     )
+
+
+def _plan_without_database(node: NodeState) -> wire.RosterSyncPlan:
+    """Follow the other key holders as a member does, even if this node was the primary."""
+    if not node.list_other_ca_key_holders():
+        return wire.RosterSyncPlan("none", reason="no other key holder is known")
+    return wire.RosterSyncPlan("bundle", node.mesh_view.primary)
 
 
 def _plan_standby_sync(

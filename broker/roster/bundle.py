@@ -82,10 +82,11 @@ def verify_and_install_trust_bundle(
     batch.installing = body
     node.mesh_view.keep_unstored_bundle(body)
     # Record the bundle's term: this node may have to take over without ever getting its rows.
-    observation = PeerObservation(request.source, term=body.head.term, is_reply=True)
-    feed_peer_message_to_election(
-        roster.failover, batch, observation, SignedStatementGossip(), caller.now_ms
-    )
+    if not roster.ledger.is_offline:
+        observation = PeerObservation(request.source, term=body.head.term, is_reply=True)
+        feed_peer_message_to_election(
+            roster.failover, batch, observation, SignedStatementGossip(), caller.now_ms
+        )
     if installed is not None:
         replaced = (roster.ledger.get_local_value(bundle.LOCAL_BUNDLE) or b"", installed)
         revocation_memory.keep_dropped_by_bundle(node, batch, replaced, body, caller.now)

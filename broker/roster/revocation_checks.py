@@ -8,6 +8,7 @@ from broker.authority import crl, ssh_trust, trust
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.errors import UnavailableError
 from broker.node import peer_auth
 from broker.node.logic import revocations
 from broker.node.presence import compute_heartbeat_timeout_s, has_reported_since
@@ -74,6 +75,8 @@ def list_open_sites(roster: RosterState) -> list[str]:
 def get_revoked_holders(
     roster: RosterState, _batch: Batch, _caller: Caller, _request: wire.GetRevokedHolders
 ) -> wire.RevokedHolders:
+    if roster.ledger.is_offline and roster.node.mesh_view.bundle is None:
+        raise UnavailableError("this host has no trust bundle yet")  # its file must stay as it is
     return _list_revoked_holders(roster.node)
 
 

@@ -133,9 +133,9 @@ class Paths(msgspec.Struct, frozen=True):
         return self.broker_runtime_dir / "events.sock"
 
     @property
-    def startup_status_file(self) -> Path:
-        """The file in which the broker reports why it has not opened its sockets yet."""
-        return self.broker_runtime_dir / "awaited.json"
+    def offline_copy(self) -> Path:
+        """What a key holder needs while it cannot use its PostgreSQL database."""
+        return self.data / "ledger.offline"
 
     @property
     def api_socket(self) -> Path:

@@ -43,6 +43,8 @@ class Reason(StrEnum):
     KEY_SHARE_OTHER_MEMBER = "key_share.other_member"
     """The key share was stored for an earlier member of the same name."""
 
+    LEDGER_AWAITED = "ledger.awaited"
+    """The broker is running, but has not been able to open its database yet."""
     LEDGER_LEASE_LOST = "ledger.lease_lost"
     """Another node holds the leader lease of the shared ledger."""
     LEDGER_TRANSACTION_FAILED = "ledger.transaction_failed"

@@ -76,7 +76,7 @@ class Gateway:
             from workers.gateway.check import server as check_server  # noqa: PLC0415 (off by default)
 
             parse_host_and_port(self._listen.check)
-            self.check = check_server.RevocationCheck(settings, paths, broker, limits)
+            self.check = check_server.RevocationCheck(settings, broker, limits)
 
     @property
     def version(self) -> str:

@@ -140,7 +140,9 @@ class CRLSyncTask:
             or crl_needs_refresh(trust, self._wall())
             or self._does_crl_expire_before_own_cert(trust, node)
         )
-        if node.role != "primary" and needs_fetch:
+        # A primary that has lost its database may have been replaced without knowing it.
+        signs_own = node.role == "primary" and not (node.storage and ctx.settings.broker.database)
+        if needs_fetch and not signs_own:
             try:
                 trust = self._fetch_crls_from_any_source(ctx, node, trust)
             finally:

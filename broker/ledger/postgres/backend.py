@@ -35,9 +35,14 @@ class PostgresBackend:
         self._target = target
         self._lease = LeaderLease(target.node, target.host, target.lease_ms, SCHEMA_VERSION)
         self._reconnect_at_ms = 0
+        self._reconnect_failure = "", ""
         self._lease_checked = False
         self.connection = self._connect()
         self.display_location = self.connection.server_display_name
+
+    @property
+    def has_server(self) -> bool:
+        return self.connection.is_open
 
     @property
     def server_address(self) -> str:
@@ -197,15 +202,13 @@ class PostgresBackend:
     def _reconnect(self) -> None:
         started_ms = boottime_ms()
         if started_ms < self._reconnect_at_ms:
-            raise StorageError(
-                f"{self.display_location} is not reachable",
-                hint="the node resumes automatically when the database is available",
-                retry_after_ms=RECONNECT_DELAY_MS,
-            )
+            detail, hint = self._reconnect_failure
+            raise StorageError(detail, hint=hint, retry_after_ms=RECONNECT_DELAY_MS)
         self.connection.close()
         try:
             self.connection = self._connect()
-        except MeshError:
+        except MeshError as error:
+            self._reconnect_failure = error.detail, error.hint
             failed_ms = boottime_ms()
             self._reconnect_at_ms = failed_ms + max(
                 RECONNECT_DELAY_MS, RECONNECT_BACKOFF_FACTOR * (failed_ms - started_ms)

@@ -32,6 +32,7 @@ class SQLiteBackend:
     """Implements `broker.ledger.backend.Backend` for a local file with a single writer."""
 
     is_shared = False
+    has_server = False
     server_address = ""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:

@@ -12,15 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from broker.client.channel import WaitingForLedgerError
 from broker.client.sync_client import BrokerClient
-from broker.errors import BadPassphraseError, DeadlineError, ThrottledError
+from broker.errors import BadPassphraseError, DeadlineError, ThrottledError, UnavailableError
 from broker.ledger.ledger import Ledger
 from broker.ledger.postgres.dsn import START_HINT
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.enrollment import CreateInvite, EnrollmentView, InviteView, SetTOTPEnrollmentOpen
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeView
+from broker.wire.reasons import Reason
 from tests.support.mesh.broker_process import create_stopped_mesh, run_broker_process, spawn_broker
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker
 from tests.support.polling import PATIENCE_MS, PATIENCE_S, eventually
@@ -233,7 +233,7 @@ class BackgroundCall:
 
 
 def test_client_reports_that_broker_is_waiting_for_database(home: Path) -> None:
-    """A broker waiting for PostgreSQL has no sockets yet, but must not be reported as stopped.
+    """A broker waiting for PostgreSQL must not be reported as stopped.
 
     A hint to start the broker would be wrong.
     """
@@ -243,10 +243,10 @@ def test_client_reports_that_broker_is_waiting_for_database(home: Path) -> None:
     unreachable_database = f'[broker]\ndatabase = "postgresql://certmesh@/certmesh?host={home}"\n'
     broker.paths.settings.write_text(broker.paths.settings.read_text() + unreachable_database)
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
-        eventually(broker.paths.startup_status_file.exists)
-        with pytest.raises(WaitingForLedgerError, match="connection to server") as caught:
-            console.ask(GetNode(), NodeView, timeout_ms=200)
+        with pytest.raises(UnavailableError, match="connection to server") as caught:
+            console.ask(GetNode(), NodeView, timeout_ms=int(PATIENCE_S * 1000))
+        assert caught.value.reason == Reason.LEDGER_AWAITED
         assert START_HINT in caught.value.hint
         process.send_signal(signal.SIGTERM)
         assert process.wait(PATIENCE_S) == 0
-    assert not broker.paths.startup_status_file.exists()
+    assert not list(broker.paths.broker_runtime_dir.glob("scratch*"))

@@ -1,5 +1,7 @@
 """Failover between two real nodes that share a ledger on a PostgreSQL server."""
 
+import getpass
+import http.client
 import json
 import re
 import signal
@@ -7,12 +9,15 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
 
 import pytest
 import requests
+from cryptography import x509
 
 from broker.runtime.exit_codes import Exit
+from broker.runtime.paths import Paths
 from broker.wire.revocation_checks import VERDICT_HEADER
 from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
@@ -20,6 +25,7 @@ from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.support.postgres_cluster import PostgresCluster, running_postgres_cluster
 from tests.support.revocation.clients import encode_header
+from tests.support.workers.hook_helpers import add_shell_hook
 from workers.gateway.check.logic import CERTIFICATE_HEADERS
 
 PORT = reserve_ports()
@@ -42,7 +48,7 @@ def primary_and_standby(postgres_cluster: PostgresCluster) -> Iterator[tuple[Rea
 
 @contextmanager
 def start_pair(
-    port: int, database: str, standby_database: str = ""
+    port: int, database: str, standby_database: str = "", *standby_settings: str
 ) -> Iterator[tuple[RealNode, RealNode]]:
     """Run a primary and its standby."""
     settings = (*FAST_FAILOVER, f'broker.database="{database}"')
@@ -50,7 +56,7 @@ def start_pair(
     try:
         atlas.certmesh("up")
         settings = (*FAST_FAILOVER, f'broker.database="{standby_database or database}"')
-        birch = atlas.enroll_new_node("birch", "127.0.0.2", *settings)
+        birch = atlas.enroll_new_node("birch", "127.0.0.2", *settings, *standby_settings)
         try:
             birch.certmesh("up")
             atlas.certmesh("standby", "nominate", "birch", "--wait", "60s")
@@ -116,6 +122,18 @@ def test_database_on_the_primary_is_no_promise_of_survival(primary_and_standby) 
     assert "also runs the CA's database" in leader.run("doctor").stdout
 
 
+def ask_check(address: str, certificate: Path) -> str | int | None:
+    """Return the verdict of a node's revocation check, or the HTTP status if it gives none."""
+    pem = re.search(r"(?s)-+BEGIN CERT.*?END CERTIFICATE-+", certificate.read_text())
+    value = encode_header("nginx", ssl.PEM_cert_to_DER_cert(pem[0]))
+    with requests.Session() as session, suppress(requests.ConnectionError):
+        session.trust_env = False
+        headers = {CERTIFICATE_HEADERS["nginx"]: value}
+        reply = session.get(f"http://{address}/check/nginx", headers=headers)
+        return reply.headers.get(VERDICT_HEADER, reply.status_code)
+    return None
+
+
 def test_check_keeps_its_verdicts_after_a_restart_without_the_database(
     postgres_cluster, tmp_path
 ) -> None:
@@ -125,13 +143,7 @@ def test_check_keeps_its_verdicts_after_a_restart_without_the_database(
     atlas = RealNode.create(PORT + 4, database, f'listen.check="{address}"')
 
     def judge(name):
-        pem = re.search(r"(?s)-+BEGIN CERT.*?END CERTIFICATE-+", (tmp_path / name).read_text())
-        value = encode_header("nginx", ssl.PEM_cert_to_DER_cert(pem[0]))
-        with requests.Session() as session, suppress(requests.ConnectionError):
-            session.trust_env = False
-            headers = {CERTIFICATE_HEADERS["nginx"]: value}
-            reply = session.get(f"http://{address}/check/nginx", headers=headers)
-            return reply.headers.get(VERDICT_HEADER, reply.status_code)
+        return ask_check(address, tmp_path / name)
 
     try:
         atlas.certmesh("up")
@@ -162,6 +174,86 @@ def get_standby_state(node: RealNode) -> str:
     return next((line["state"] for line in lines if line["role"] == "standby"), "")
 
 
+def read_readiness(node: RealNode) -> str:
+    context = ssl.create_default_context(cafile=node.home / "trust/ca.pem")
+    context.check_hostname = False
+    with closing(http.client.HTTPSConnection(node.address, node.port, context=context)) as client:
+        client.request("GET", "/readyz")
+        return client.getresponse().read().decode()
+
+
+def lock_out(cluster: PostgresCluster, user: str) -> None:
+    cluster.run_sql(
+        f"ALTER ROLE {user} NOLOGIN; COMMIT; SELECT pg_terminate_backend(pid) "  # noqa: S608 (constant)
+        f"FROM pg_stat_activity WHERE usename = '{user}'"
+    )
+
+
+@pytest.mark.parametrize("role", ["standby", "primary"])
+def test_key_holder_without_its_database_keeps_learning_of_revocations(
+    postgres_cluster, tmp_path, role
+) -> None:
+    name, address = f"cut_{role}", f"127.0.0.2:{PORT + 6}"
+    postgres_cluster.run_sql(f"CREATE DATABASE {name}")
+    postgres_cluster.run_sql(f"CREATE ROLE {name} SUPERUSER LOGIN")
+    urls = postgres_cluster.address(name), postgres_cluster.address(name, name)
+    guests, revoked = ("anna", "bob", "cara", "dan", "eve"), []
+
+    def has_verdicts():
+        """Both the check and the CRL that the hook gave to a service refuse exactly `revoked`."""
+        crl = x509.load_pem_x509_crl((birch.home / "loaded.crl").read_bytes())
+        for guest in guests:
+            file = tmp_path / f"{guest}.pem"
+            serial = x509.load_pem_x509_certificate(file.read_bytes()).serial_number
+            is_listed = crl.get_revoked_certificate_by_serial_number(serial) is not None
+            wanted = ("revoked", True) if guest in revoked else (200, False)
+            if (ask_check(address, file), is_listed) != wanted:
+                return False
+        return True
+
+    def revoke(guest):
+        atlas.run("guest", "revoke", guest, "--yes")
+        revoked.append(guest)
+        eventually(has_verdicts, within_s=60)
+
+    with start_pair(PORT + 8, *urls, f'listen.check="{address}"') as (atlas, birch):
+        birch.certmesh("down")
+        copy = f"cd {birch.home} && cp trust/crl.pem new.crl && mv new.crl loaded.crl"
+        paths = Paths(birch.home, birch.home, birch.home / "run")
+        add_shell_hook(paths, copy, event=["crl_changed"], user=getpass.getuser())
+        birch.certmesh("up")
+        for guest in guests:
+            file = f"{tmp_path}/{guest}.pem"
+            atlas.certmesh("guest", "make", guest, "--use", "client", "-o", file)
+        revoked.append("dan")
+        atlas.certmesh("guest", "revoke", "dan", "--yes")
+        eventually(lambda: (birch.home / "loaded.crl").exists() and has_verdicts())
+        eventually(lambda: get_standby_state(atlas) == "ready")
+        if role == "primary":
+            atlas.certmesh("standby", "step-down", "--yes")
+            eventually(lambda: (get_node_role(birch), get_standby_state(birch)) == (role, "ready"))
+        lock_out(postgres_cluster, name)
+        eventually(lambda: get_node_role(atlas) == "primary", within_s=60)
+        revoke("anna")
+        assert "not permitted to log in" in birch.run("status").stdout
+
+        birch.certmesh("down")
+        assert "not permitted to log in" in birch.run("up", "--timeout", "10s").stdout
+        eventually(has_verdicts)
+        revoke("bob")
+        assert "storage" in read_readiness(birch)
+
+        atlas.certmesh("down")  # so that birch cannot fetch again what it might have lost
+        postgres_cluster.run_sql(f"ALTER ROLE {name} LOGIN")
+        eventually(lambda: get_node_role(birch) in {"standby", "primary"})
+        eventually(has_verdicts)
+        atlas.certmesh("up")
+        eventually(lambda: "primary" in map(get_node_role, (atlas, birch)), within_s=60)
+        eventually(lambda: atlas.run("guest", "revoke", "cara", "--yes").returncode == 0)
+        revoked.append("cara")
+        eventually(has_verdicts, within_s=60)
+
+
 @pytest.mark.parametrize("role", ["standby", "primary"])
 def test_key_holder_that_cannot_log_in_to_the_database_is_not_ready(postgres_cluster, role) -> None:
     name = f"locked_{role}"
@@ -173,10 +265,7 @@ def test_key_holder_that_cannot_log_in_to_the_database_is_not_ready(postgres_clu
         if role == "primary":
             atlas.certmesh("standby", "step-down", "--yes")
             eventually(lambda: (get_node_role(birch), get_standby_state(birch)) == (role, "ready"))
-        postgres_cluster.run_sql(
-            f"ALTER ROLE {name} NOLOGIN; COMMIT; SELECT pg_terminate_backend(pid) "  # noqa: S608 (constant)
-            f"FROM pg_stat_activity WHERE usename = '{name}'"
-        )
+        lock_out(postgres_cluster, name)
         eventually(lambda: get_node_role(atlas) == "primary", within_s=60)
         eventually(lambda: get_standby_state(atlas) == "unready")
         eventually(lambda: atlas.run("status").returncode == Exit.ATTENTION)

@@ -11,10 +11,9 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
-from broker.errors import NotPrimaryError, RevokedError, StorageError, ThrottledError
+from broker.errors import NotPrimaryError, RevokedError, ThrottledError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
-from broker.runtime.startup_status import write_startup_status
 from broker.settings.sections import Settings
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
@@ -687,19 +686,16 @@ def test_health_routes_work_on_both_listeners_and_with_head(
         assert client.ask("GET", "/healthz").json["status"] == "ok"
 
 
-@pytest.mark.parametrize("reason", ["broker_down", "storage"])
-def test_readyz_returns_503_with_the_reason_while_the_broker_is_down(
-    paths: Paths, settings: Settings, monkeypatch: pytest.MonkeyPatch, reason: str
+def test_readyz_returns_503_while_the_broker_is_down(
+    paths: Paths, settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if reason == "storage":
-        write_startup_status(paths, StorageError("the ledger's database cannot be used"))
     monkeypatch.setattr("workers.shared.httpserver.health.NODE_TIMEOUT_MS", 100)
     with EventLoopThread(paths, Service.GATEWAY) as house:
         yard = GatewayHarness(paths, settings, house, StubBroker(paths))
         yard.open()
         with open_https_client(yard.enroll_port, yard.make_anonymous_tls_context()) as client:
             response = client.ask("GET", "/readyz")
-            assert (response.status, response.json["reason"]) == (503, reason)
+            assert (response.status, response.json["reason"]) == (503, "broker_down")
 
 
 def test_root_certificate_is_public_and_crl_route_returns_404_until_one_is_signed(

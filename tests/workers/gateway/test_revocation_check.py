@@ -5,9 +5,7 @@ import ssl
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import pytest
-from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.authority import crl
@@ -18,12 +16,10 @@ from broker.wire.base import Reply
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.revocation_checks import (
-    HOLDERS_FILE,
     CheckingNodesView,
     CheckState,
     GetCheckState,
     ListCheckingNodes,
-    RevokedHolders,
 )
 from broker.wire.roster import GetTrustBundle, InstallTrustBundle, RevokeMember
 from tests.support.login import helpers as login
@@ -35,9 +31,7 @@ from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
 from tests.support.mesh.storage_failure_helpers import simulate_full_disk
 from tests.support.revocation.clients import PROXIES, encode_header, issue
 from tests.support.revocation.cluster import Cluster, shortened_limits
-from workers.gateway.check import logic, trust_files
-from workers.roster_sync.crl import write_ca_and_crl_pem_files
-from workers.shared.certificates.revoked import read_identity
+from workers.gateway.check import logic
 
 DAY_S = 86_400
 
@@ -93,29 +87,6 @@ def test_only_valid_client_certificates_of_the_mesh_pass(cluster: Cluster, home:
     assert judge(logic.Checker([phone.issuing], b""), phone.leaf) == "(no-crl)"
     test_certificates = request_crl_test_certificates(cluster)
     assert judge(checker, test_certificates.newest) == "(revoked)"
-
-
-def test_trust_files_give_the_same_verdicts_unless_damaged(cluster: Cluster, home: Path) -> None:
-    atlas, directory = cluster["atlas"], home / "trust"
-    phone, lost, forgotten = (issue(atlas.broker, name) for name in ("phone", "lost", "forgotten"))
-    revoke(atlas.broker, lost.serial)
-    cluster.settle()
-    assert judge(trust_files.load(directory), phone.leaf) == "(no-crl)"
-
-    write_ca_and_crl_pem_files(directory, rollover_steps.fetch_served_trust_material(atlas))
-    assert judge(trust_files.load(directory), forgotten.leaf) == "forgotten"
-    holder_id = read_identity(x509.load_der_x509_certificate(forgotten.leaf)).holder_id
-    (directory / HOLDERS_FILE).write_bytes(msgspec.json.encode(RevokedHolders((holder_id,), ())))
-    checker = trust_files.load(directory)
-    verdicts = [judge(checker, one.leaf) for one in (phone, lost, forgotten)]
-    assert verdicts == ["phone", "(revoked)", "(revoked)"]
-    assert judge(checker, phone.leaf, later_s=900 * DAY_S) == "(no-crl)"
-
-    for file in (directory / name for name in ("ca.pem", "crl.pem", HOLDERS_FILE)):
-        whole = file.read_bytes()
-        file.write_bytes(whole[:20])
-        assert judge(trust_files.load(directory), phone.leaf) == "(no-crl)"
-        file.write_bytes(whole)
 
 
 def test_list_of_holders_tells_a_member_from_a_guest(cluster: Cluster) -> None:

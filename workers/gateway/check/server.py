@@ -3,8 +3,7 @@
 It also serves OCSP, for the services on this host.
 
 A check never waits for the broker. A task asks it for changes once a second, and the last answer
-stays in use while the broker is down. A broker whose ledger is in PostgreSQL cannot start without
-that server, so such a node uses its trust files until the broker first answers.
+stays in use while the broker is down.
 """
 
 import asyncio
@@ -16,10 +15,9 @@ from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
 from broker.errors import MeshError
-from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.wire.revocation_checks import VERDICT_HEADER, CheckState, GetCheckState
-from workers.gateway.check import logic, trust_files
+from workers.gateway.check import logic
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
@@ -43,13 +41,12 @@ class RevocationCheck:
     """Answers a proxy's subrequests, and keeps the CRL for them up to date."""
 
     def __init__(
-        self, settings: Settings, paths: Paths, broker: BrokerRequester, limits: HTTPServerLimits
+        self, settings: Settings, broker: BrokerRequester, limits: HTTPServerLimits
     ) -> None:
         self._broker = broker
         self._trust = CACertificateAndCRLCache()
         self._checker = logic.Checker((), b"")
         self._loaded = GetCheckState()
-        self._fallback_dir = paths.trust if settings.broker.database else None
         self._refresher: asyncio.Task[None] | None = None
         # Every request comes from the proxy, so a limit per address would apply to all its clients.
         limits = replace(
@@ -83,9 +80,6 @@ class RevocationCheck:
             while True:
                 with suppress(MeshError):
                     await self._refresh()
-                if self._fallback_dir is not None and not self._loaded.version:
-                    self._checker = trust_files.load(self._fallback_dir)
-                self._fallback_dir = None  # the files do not change without the broker
                 await asyncio.sleep(REFRESH_S)
         finally:
             self._checker = logic.Checker((), b"")  # fail closed

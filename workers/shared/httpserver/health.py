@@ -6,13 +6,13 @@ unchanged. These endpoints need no credentials and reveal only the node's state.
 
 import msgspec
 
-from broker.client.channel import WaitingForLedgerError
 from broker.clock import boottime_ms, wall_clock_s
 from broker.errors import MeshError
 from broker.units import Millis, UnixSeconds
 from broker.wire.console_api import HealthCheckResponse
 from broker.wire.mesh_api import REPLY_JSON
 from broker.wire.node import GetNode, NodeView
+from broker.wire.reasons import Reason
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
@@ -138,6 +138,6 @@ class HealthHandler:
             self._node = await broker.ask(GetNode(), NodeView, timeout_ms=NODE_TIMEOUT_MS)
         except MeshError as error:
             self._node = None
-            self._awaits_ledger = isinstance(error, WaitingForLedgerError)
+            self._awaits_ledger = error.reason == Reason.LEDGER_AWAITED
         self._fresh_until = Millis(boottime_ms() + CACHE_MS)
         return self._node

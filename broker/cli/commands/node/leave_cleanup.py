@@ -32,6 +32,7 @@ ARCHIVED_NAMES = (
     "ledger.db-wal",
     "ledger.db-shm",
     "ledger.archive",
+    "ledger.offline",
     "ticket.json",
     "ca.new",
     "ca.old",
