@@ -6,6 +6,7 @@ from functools import partial
 
 import zmq
 
+from broker.authority.bundle import LOCAL_BUNDLE
 from broker.core.fd_guard import open_fd_exhaustion_guard
 from broker.core.lock import hold_broker_lock
 from broker.core.loop import BrokerLoop
@@ -110,9 +111,11 @@ def _open_ledger(settings: Settings, paths: Paths) -> Ledger | None:
     name = get_local_node_name(settings)
     open_ledger = partial(ledger_factory.open_and_verify, settings, paths, node=name)
     if not settings.broker.database:
-        with suppress(OSError):
-            paths.offline_copy.unlink()
-        return open_ledger()
+        file = open_ledger()
+        if file.get_local_value(LOCAL_BUNDLE):  # otherwise see `recall_revocations`
+            with suppress(OSError):
+                paths.offline_copy.unlink()
+        return file
     ledger_factory.reject_two_backends(settings, paths)
     ledger: Ledger | None
     try:

@@ -1,9 +1,12 @@
 """Keep the revocations that this host knew of before it left the mesh and joined it again.
 
 Leaving archives the node's ledger. A host often rejoins because the CA was restored from a backup,
-and the archived trust bundle may then be the only proof of a revocation.
+and the archived trust bundle may then be the only proof of a revocation. The same holds for the
+offline copy of a standby that has moved from PostgreSQL to an empty file.
 """
 
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 from broker.authority import revocation_memory, trust
@@ -11,10 +14,12 @@ from broker.authority.bundle import LOCAL_BUNDLE
 from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.errors import MeshError
+from broker.ledger.offline_copy import OfflineCopy
 from broker.ledger.sqlite.copy import read_local_value
 from broker.node.logic import revocations
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.runtime.paths import Paths
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.revocation_reports import PROOF_BYTES_MAX, RevocationProof
 
@@ -27,11 +32,9 @@ def recall_revocations(authority: AuthorityState, batch: Batch) -> None:
     memory = node.mesh_view.revocations
     if node.mesh_view.bundle is not None or memory.proofs:
         return
-    for ledger in sorted(paths.data.glob(f"left-*/{paths.ledger.name}"), reverse=True)[
-        :ARCHIVES_MAX
-    ]:
+    for ledger, read in _iter_archives(paths):
         try:
-            memory = _read_archive(authority, batch, ledger)
+            memory = _read_archive(authority, batch, read)
         except MeshError as error:  # as for the archive of another mesh
             log(EventName.ROSTER_REJECTED, level="debug", source=str(ledger), detail=error.detail)
         else:
@@ -39,13 +42,22 @@ def recall_revocations(authority: AuthorityState, batch: Batch) -> None:
             return
 
 
+def _iter_archives(paths: Paths) -> Iterator[tuple[Path, Callable[[str], bytes]]]:
+    """Yield each file, newest first, with a function that reads its node-local values."""
+    if values := OfflineCopy(paths.offline_copy).values:
+        yield paths.offline_copy, lambda key: values.get(key, b"")
+    ledgers = sorted(paths.data.glob(f"left-*/{paths.ledger.name}"), reverse=True)
+    for ledger in ledgers[:ARCHIVES_MAX]:
+        yield ledger, partial(read_local_value, ledger)
+
+
 def _read_archive(
-    authority: AuthorityState, batch: Batch, ledger: Path
+    authority: AuthorityState, batch: Batch, read: Callable[[str], bytes]
 ) -> revocations.RememberedRevocations:
-    raw = read_local_value(ledger, LOCAL_BUNDLE)
+    raw = read(LOCAL_BUNDLE)
     body = trust.verify_trust_bundle_from_peer(authority, raw, batch.now)
     memory = revocations.RememberedRevocations()
-    if stored := read_local_value(ledger, revocation_memory.LOCAL_STILL_REVOKED):
+    if stored := read(revocation_memory.LOCAL_STILL_REVOKED):
         memory = decode_untagged_struct(stored, type(memory), revocation_memory.STORED_BYTES_MAX)
     listed = revocations.list_revocations_in_bundle(body)
     proofs = memory.proofs

@@ -32,6 +32,8 @@ class LeaseStatus(msgspec.Struct, frozen=True):
         is_free: Any node may acquire the lease.
         successor: The node that the last holder asked to take over.
         is_retired: The ledger has been moved elsewhere, so no node can acquire the lease again.
+        superseded_by: Another node that has been the primary in a term that this database never
+            leased. It uses a restored ledger or another database, or this one has lost rows.
     """
 
     host: str
@@ -41,6 +43,13 @@ class LeaseStatus(msgspec.Struct, frozen=True):
     is_free: bool = False
     successor: str = ""
     is_retired: bool = False
+    superseded_by: str = ""
+
+    def explain_supersession(self) -> str:
+        return self.superseded_by and (
+            f"{self.superseded_by} became the primary with a restored ledger or another database; "
+            "set broker.database as it is there"
+        )
 
 
 class LeasedElection(election.Election):
@@ -56,6 +65,7 @@ class LeasedElection(election.Election):
     ) -> None:
         super().__init__(host, config, persisted, now_ms, downtime_ms)
         self._lease: LeaseStatus | None = None
+        self._queried_in_term = 0
         self._lease_expires_ms = self._next_query_ms = now_ms
         if self.phase in election.PRIMARY_PHASES:
             self.phase = phases.Phase.PENDING  # until the database confirms the lease
@@ -72,7 +82,7 @@ class LeasedElection(election.Election):
 
         The remaining time counts from `queried_ms`, when the query was sent.
         """
-        self._lease = lease
+        self._lease, self._queried_in_term = lease, max(self.highest_term, lease.term)
         if lease.is_own and lease.term == self.term:
             self._lease_expires_ms = Millis(queried_ms + lease.left_ms)
 
@@ -140,6 +150,8 @@ class LeasedElection(election.Election):
         elif not lease.is_own:
             detail = f"{lease.host or 'no node'} holds the leader lease for term {lease.term}"
             effects.append(self.step_down(phases.TransitionReason.OUTRANKED, now_ms, detail))
+        elif detail := lease.explain_supersession():
+            effects.append(self.step_down(phases.TransitionReason.OUTRANKED, now_ms, detail))
         elif lease.term != self.term:
             effects.append(self._next_term_promotion(CAUSE_UNACKNOWLEDGED_PROMOTION, ""))
         elif self.phase is phases.Phase.PENDING:
@@ -170,6 +182,9 @@ class LeasedElection(election.Election):
         effects: list[phases.Effect],
     ) -> None:
         """Try to acquire a free lease. While another node holds it, treat that node as alive."""
+        if lease.superseded_by and not (self._forced and self.is_promotion_requested(now_ms)):
+            self.withheld = lease.explain_supersession()
+            return
         if not (lease.is_free or lease.is_own):
             self._record_leader_alive(Leader(lease.host, lease.term), now_ms, now_ms, effects)
             return
@@ -181,6 +196,8 @@ class LeasedElection(election.Election):
         if reason:
             effects.append(phases.TakeoverBlockedEffect(reason))
             return
+        if self.highest_term > self._queried_in_term:
+            return  # the next query shows whether this database has leased that term
         old_primary = lease.host or "the previous primary"
         cause = election.CAUSE_OPERATOR if self.is_promotion_requested(now_ms) else "lease"
         proof = (
@@ -228,13 +245,15 @@ class LeasedElection(election.Election):
             return f"its phase is {self.phase}"
         if self._lease is not None and self._lease.is_retired:
             return "the ledger has left its database; set broker.database as on the primary"
+        if self._lease is not None and self._lease.superseded_by:
+            return self._lease.explain_supersession()
         return inputs.held or inputs.unready
 
     @override
     def _resolve_rivals(
         self, rivals: dict[str, bool], now_ms: Millis, effects: list[phases.Effect]
     ) -> None:
-        """Do nothing: only the lease deposes a primary, never another node's role report."""
+        """Do nothing: a role report deposes a primary only by way of `LeaseStatus`."""
 
     @override
     def _start_checking_if_still_primary(

@@ -30,7 +30,7 @@ def promote_this_node(
     Raises:
         ConflictError: This node is already an unrestricted primary.
         CALockedError: The CA key is locked.
-        WithheldError: This node is not ready. `force` overrides only replication lag.
+        WithheldError: This node is not ready. `force` overrides only an outdated journal.
         NotPrimaryError: This node is not a key holder.
     """
     node = failover.node
@@ -55,7 +55,9 @@ def promote_this_node(
     if reason and (reason == inputs.unready or not request.force):
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint="certmesh standby sync, or --force",
+            hint="only if that host is gone for good: certmesh standby promote --force"
+            if failover.ledger.is_shared
+            else "certmesh standby sync, or --force",
         )
     silent_ms = election.silent_ms(caller.now_ms)
     is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force

@@ -54,9 +54,22 @@ def _query_leader_lease(failover: FailoverState, election: LeasedElection, now_m
         return
     assert row is not None
     lease = LeaseStatus(
-        row.host, row.term, row.left_ms, row.is_own, row.is_free, row.successor, row.is_retired
+        *(row.host, row.term, row.left_ms, row.is_own, row.is_free, row.successor, row.is_retired),
+        superseded_by=_find_primary_of_later_term(failover, election, row.term),
     )
     election.record_lease_query_result(lease, now_ms)
+
+
+def _find_primary_of_later_term(failover: FailoverState, election: Election, term: int) -> str:
+    """Return another node that is known to have led a term after `term`, or ""."""
+    known = [(one.term, one.host) for one in failover.role_reports.values() if one.serving]
+    known += [(beat.term, beat.primary) for beat in election.beats.values()]
+    if election.leader is not None:
+        known.append((election.leader.term, election.leader.host))
+    if (bundle := failover.node.mesh_view.bundle) is not None:
+        known.append((bundle.head.term, bundle.head.primary))
+    latest_term, host = max(known, default=(0, ""))
+    return host if latest_term > term and host != election.host else ""
 
 
 ACTOR = "failover"

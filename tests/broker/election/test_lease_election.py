@@ -1,5 +1,7 @@
 """`LeasedElection`: failover by a PostgreSQL leader lease, with simulated time and lease state."""
 
+from msgspec.structs import replace
+
 from broker.election.inputs import (
     ElectionConfig,
     ElectionInputs,
@@ -82,6 +84,30 @@ def test_leader_lease_expires_one_grace_period_after_its_request_was_sent() -> N
     assert get_phase_change_reasons(
         election.stop_serving_if_lease_expired(get_clock_reading_after_start(GRACE_MS))
     ) == [TransitionReason.AWAY]
+
+
+def test_database_that_the_mesh_has_left_behind_makes_no_primary() -> None:
+    now_ms = get_clock_reading_after_start(0)
+    election = primary()
+    election.record_lease_query_result(replace(OWN_LEASE, superseded_by="cedar"), now_ms)
+    assert get_phase_change_reasons(election.tick(INPUTS, now_ms)) == [TransitionReason.OUTRANKED]
+
+    election = standby()
+    election.record_lease_query_result(replace(FREE_LEASE, superseded_by="cedar"), now_ms)
+    election.request_promotion(now_ms)
+    assert election.tick(INPUTS, now_ms) == ()
+    assert "cedar became the primary" in election.explain_unready_standby(INPUTS)
+    election.request_promotion(now_ms, force=True)
+    assert isinstance(election.tick(INPUTS, now_ms)[-1], PromoteEffect)
+
+
+def test_standby_asks_the_database_again_after_hearing_of_a_later_term() -> None:
+    now_ms, election = get_clock_reading_after_start(0), standby()
+    election.record_lease_query_result(FREE_LEASE, now_ms)
+    election.observe(PeerObservation("cedar", term=9), now_ms)
+    assert not any(isinstance(one, PromoteEffect) for one in election.tick(INPUTS, now_ms))
+    election.record_lease_query_result(FREE_LEASE, now_ms)
+    assert [one.term for one in election.tick(INPUTS, now_ms)] == [10]
 
 
 def test_primary_steps_down_when_another_node_holds_the_leader_lease() -> None:

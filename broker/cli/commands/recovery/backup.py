@@ -11,6 +11,7 @@ from broker.cli.commands.recovery.restore import (
     create_temporary_node_home,
     find_nonlocal_listen_addresses,
     prepare_node_home_for_restore,
+    used_database,
     verify_or_restore_backup,
 )
 from broker.cli.context import CLIContext
@@ -256,6 +257,9 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         screen.line("the CA is locked; after each start, run: certmesh ca unlock")
     for line in next_steps:
         screen.line(f"  {line}")
+    if used_database(info.settings):
+        screen.line("its ledger is now a file, so standbys must stop using PostgreSQL; on each:")
+        screen.line("  remove the `database` line from certmesh.toml, and restart the node")
     if info.services:
         screen.line("when it is the primary, bring back the services that you still use:")
     for steps in info.services:
