@@ -24,6 +24,7 @@ from broker.wire.ids import Service
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.reasons import Reason
 from broker.wire.revocation_checks import GetCheckState
+from broker.wire.roster import GetTrustBundle
 
 RETRY_MS = 2_000
 SERVED_WORKERS = frozenset({Service.ROSTER_SYNC, Service.RENEWAL})
@@ -34,6 +35,7 @@ GATEWAY_REQUESTS = (
     GetCheckState,
     GetCACertificatesAndCRLs,
     GetCRLChunk,
+    GetTrustBundle,
 )
 
 

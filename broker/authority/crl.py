@@ -260,8 +260,8 @@ def get_issuing_certificate_der(authority: AuthorityState) -> bytes:
 
     The stored bundle was verified against the pinned root before it was stored.
     """
-    if authority.keys.vault is not None:
-        return authority.keys.vault.issuing
+    if (vault := authority.get_current_vault()) is not None:
+        return vault.issuing
     if authority.node.mesh_view.bundle_bytes:
         return decode_untagged_struct(
             authority.node.mesh_view.bundle_bytes, SignedTrustBundle

@@ -179,6 +179,11 @@ class AuthorityState(Subsystem):
     before_lock: Callable[[Batch, Millis], None] = _noop
     start_renewal: Callable[[Batch, MemberRow], None] = _noop
 
+    def get_current_vault(self) -> StoredCA | None:
+        """Return the stored CA, unless the trust bundle may know of a later one."""
+        is_following_bundle = self.node.is_cut_off and self.node.mesh_view.bundle is not None
+        return None if is_following_bundle else self.keys.vault
+
     def get_unlocked_issuer_or_raise(self) -> Issuer:
         """Return the unlocked issuer of the active primary.
 

@@ -113,7 +113,8 @@ def _get_trusted_roots_cache_key(authority: AuthorityState) -> tuple[object, ...
     """Return the values whose change means that the trusted roots must be synchronized."""
     keys, bundle = id(authority.keys.vault), authority.node.mesh_view.bundle_bytes
     follows = root_key.follows_another_primary(authority)
-    return (authority.ledger.committed_head.hash, bundle, authority.node.role, follows, keys)
+    head, node = authority.ledger.committed_head.hash, authority.node
+    return (head, bundle, node.role, node.is_cut_off, follows, keys)
 
 
 def sync_trusted_roots_and_notify_workers(
@@ -233,7 +234,7 @@ def _run_trust_sync_step(
 
 def _activate_ca_named_in_ledger(authority: AuthorityState) -> None:
     """Activate the CA that the ledger designates, if it is not already active on this node."""
-    mesh, vault = authority.node.get_mesh_row(), authority.keys.vault
+    mesh, vault = authority.node.get_mesh_row(), authority.get_current_vault()
     if mesh is None or vault is None or compute_sha256_fingerprint(vault.root) == mesh.pin:
         return
     target = rollover_keys.find_inactive_rollover_ca(authority, mesh.pin, vault)
@@ -362,6 +363,8 @@ def _compute_desired_trust_anchors(
     if authority.node.role in {"primary", "standby"} and (
         authority.node.is_active_primary or not is_bundle_newer
     ):
+        if authority.node.is_cut_off:
+            return None
         return read_trust_anchors_from_ledger(authority)
     return _read_from_bundle(bundle, current) if bundle is not None else None
 
@@ -380,7 +383,8 @@ def _read_from_bundle(
 
 def _destroy_obsolete_cas(authority: AuthorityState) -> None:
     """Destroy the stored keys of aborted and retired CAs, and any spare copy of the active CA."""
-    if authority.node.get_mesh_row() is None or authority.keys.vault is None:
+    node = authority.node
+    if node.is_cut_off or node.get_mesh_row() is None or authority.keys.vault is None:
         return
     active_pin = compute_sha256_fingerprint(authority.keys.vault.root)
     # redundant, including its root key
@@ -420,8 +424,8 @@ def list_trusted_issuing_certs(authority: AuthorityState) -> tuple[DER, ...]:
     from the bundle when it was installed.
     """
     issuers: list[bytes] = []
-    if authority.keys.vault is not None:
-        issuers.append(authority.keys.vault.issuing)
+    if (vault := authority.get_current_vault()) is not None:
+        issuers.append(vault.issuing)
         row = authority.node.rollover()
         if row is not None:
             issuers += [row.issuing, row.retiring_issuing]

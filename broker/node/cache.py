@@ -24,9 +24,9 @@ class SingleValueCache(Generic[T]):
     def __init__(self) -> None:
         self._cached: tuple[object, T] | None = None
 
-    def get(self, key: object, read: Callable[[], T]) -> T:
+    def get(self, key: object, read: Callable[[], T], *, may_be_stale: bool = False) -> T:
         """Return the cached value, calling `read` first if `key` has changed."""
-        if self._cached is None or self._cached[0] != key:
+        if self._cached is None or (self._cached[0] != key and not may_be_stale):
             self._cached = (key, read())
         return self._cached[1]
 
@@ -65,11 +65,12 @@ class MeshCache:
         self._roster: SingleValueCache[RosterSummary] = SingleValueCache()
         self._bundle_sequence: SingleValueCache[int] = SingleValueCache()
 
-    def mesh(self, ledger: Ledger) -> MeshRow | None:
-        return self._mesh.get(ledger.mesh_state_cache_key, ledger.mesh)
+    def mesh(self, ledger: Ledger, *, may_be_stale: bool = False) -> MeshRow | None:
+        return self._mesh.get(ledger.mesh_state_cache_key, ledger.mesh, may_be_stale=may_be_stale)
 
-    def rollover(self, ledger: Ledger) -> RolloverRow | None:
-        return self._rollover.get(ledger.mesh_state_cache_key, ledger.rollover)
+    def rollover(self, ledger: Ledger, *, may_be_stale: bool) -> RolloverRow | None:
+        key = ledger.mesh_state_cache_key
+        return self._rollover.get(key, ledger.rollover, may_be_stale=may_be_stale)
 
     def get_cross_signed_chains(self, ledger: Ledger) -> tuple[CrossSignedChain, ...]:
         """Return the cross-signed chains from the current root, best first."""
@@ -77,8 +78,9 @@ class MeshCache:
         read = partial(_read_cross_signed_chains, ledger, "" if mesh is None else mesh.pin)
         return self._cross_chains.get(ledger.mesh_state_cache_key, read)
 
-    def get_roster_summary(self, ledger: Ledger) -> RosterSummary:
-        return self._roster.get(ledger.mesh_state_cache_key, lambda: _read_roster_summary(ledger))
+    def get_roster_summary(self, ledger: Ledger, *, may_be_stale: bool) -> RosterSummary:
+        read = partial(_read_roster_summary, ledger)
+        return self._roster.get(ledger.mesh_state_cache_key, read, may_be_stale=may_be_stale)
 
     def get_last_bundle_change_sequence(self, ledger: Ledger) -> int:
         """Return the sequence number of the last journal entry that changed the trust bundle."""

@@ -202,6 +202,14 @@ class NodeState(Subsystem):
         return election is not None and election.is_serving_as_primary and self.handover is None
 
     @property
+    def is_cut_off(self) -> bool:
+        """Whether it has lost its database, and follows the trust bundle as a member does.
+
+        It can decide nothing then, so its last reads of the journal are good enough.
+        """
+        return self.ledger.is_offline and not self.is_active_primary
+
+    @property
     def term(self) -> int:
         """The highest term whose primary this node knows."""
         leader = self.election.leader if self.election else None
@@ -244,7 +252,7 @@ class NodeState(Subsystem):
 
     def get_mesh_row(self) -> MeshRow | None:
         """Return the mesh row from this node's ledger, or None if it has none."""
-        return self._cache.mesh(self.ledger)
+        return self._cache.mesh(self.ledger, may_be_stale=self.is_cut_off)
 
     def does_bundle_revoke(self, token_id: str, serial: str = "") -> bool:
         """Check an API token, or a dashboard grant and its certificate.
@@ -264,14 +272,14 @@ class NodeState(Subsystem):
         return UnixSeconds(self.ledger.get_last_restore_or_rollback_time()) or None
 
     def rollover(self) -> RolloverRow | None:
-        return self._cache.rollover(self.ledger)
+        return self._cache.rollover(self.ledger, may_be_stale=self.is_cut_off)
 
     def get_cross_signed_chains(self) -> tuple[cache.CrossSignedChain, ...]:
         """Return the cross-signed chains from the current root to other roots, best first."""
         return self._cache.get_cross_signed_chains(self.ledger)
 
     def get_roster_summary(self) -> cache.RosterSummary:
-        return self._cache.get_roster_summary(self.ledger)
+        return self._cache.get_roster_summary(self.ledger, may_be_stale=self.is_cut_off)
 
     def get_last_bundle_change_sequence(self) -> int:
         """Return the sequence number of the last journal entry that changed the trust bundle."""
@@ -379,7 +387,9 @@ class NodeState(Subsystem):
         held = self.hold_reason() or self.explain_fence()
         timers = self.presence.timer_ids
         key = (self.ledger.head.hash, self.mesh_view.bundle_bytes, timers, unready, held)
-        return self._election_inputs.get(key, lambda: self._read_election_inputs(unready, held))
+        return self._election_inputs.get(
+            key, lambda: self._read_election_inputs(unready, held), may_be_stale=self.is_cut_off
+        )
 
     def _read_election_inputs(self, unready: str, held: str) -> ElectionInputs:
         head = self.ledger.head
@@ -431,7 +441,7 @@ class NodeState(Subsystem):
         if self.mesh_view.primary is not None and self.mesh_view.primary.host == leader.host:
             return self.mesh_view.primary
         known = self.get_other_key_holder_endpoints().get(leader.host)
-        if known is not None or self.get_mesh_row() is None:
+        if known is not None or self.is_cut_off or self.get_mesh_row() is None:
             return known
         # Its signed heartbeat proves that it leads, though its standby row has not arrived yet.
         member = self.ledger.member_by_host(leader.host)

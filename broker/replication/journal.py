@@ -82,8 +82,8 @@ def get_next_replication_task(
     """Return the next fetch or submit task for this node's roster-sync worker."""
     failover = replication.failover
     node = replication.node
-    if replication.ledger.is_offline and node.membership is not None:
-        return _plan_without_database(node)
+    if node.is_cut_off and node.membership is not None:
+        return _plan_without_database(node, caller.now_ms)
     sync_role_with_roster(failover, batch, caller.now_ms)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
@@ -116,11 +116,15 @@ def get_next_replication_task(
     )
 
 
-def _plan_without_database(node: NodeState) -> wire.RosterSyncPlan:
+def _plan_without_database(node: NodeState, now_ms: Millis) -> wire.RosterSyncPlan:
     """Follow the other key holders as a member does, even if this node was the primary."""
     if not node.list_other_ca_key_holders():
         return wire.RosterSyncPlan("none", reason="no other key holder is known")
-    return wire.RosterSyncPlan("bundle", node.mesh_view.primary)
+    primary = node.mesh_view.primary
+    if primary is None or primary.host == node.host:
+        return wire.RosterSyncPlan("bundle")
+    proof = revocation_memory.pick_proof_for_primary(node, now_ms)
+    return wire.RosterSyncPlan("bundle", primary, report=proof)
 
 
 def _plan_standby_sync(

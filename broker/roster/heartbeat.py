@@ -23,6 +23,7 @@ from broker.errors import (
     NotAMemberError,
     NotFoundError,
     NotPrimaryError,
+    UnavailableError,
 )
 from broker.failover import address_search, member_queries, post_restore, reachability
 from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
@@ -271,6 +272,9 @@ def prepare_heartbeat(
 ) -> HeartbeatPlan:
     """Return this node's next heartbeat and its targets, which are the other key holders."""
     node = roster.node
+    if roster.ledger.is_offline:
+        # The node cannot assess its health, and the primary would take an old report as current.
+        raise UnavailableError("this host sends no heartbeats without its database")
     membership = node.membership
     own, view = node.own_certificate, node.mesh_view
     targets: tuple[NodeEndpoint, ...] = ()

@@ -101,7 +101,8 @@ class CRLSyncTask:
             )
             self._failed, self._retry_in_ms = True, RETRY_DELAY_MS
         except (peer_calls.CallInterruptedError, MeshError):
-            return  # shutting down, or the local broker is unavailable; retried next iteration
+            # Shutting down, or the local broker failed. The next iteration must check again.
+            self._checked_at_ms = None
 
     def reschedule_for_crl_retry(self, result: IterationResult) -> IterationResult:
         """Move the next iteration earlier if a CRL check was postponed or has to be retried.
@@ -141,7 +142,7 @@ class CRLSyncTask:
             or self._does_crl_expire_before_own_cert(trust, node)
         )
         # A primary that has lost its database may have been replaced without knowing it.
-        signs_own = node.role == "primary" and not (node.storage and ctx.settings.broker.database)
+        signs_own = node.role == "primary" and not (node.storage and node.phase == "pending")
         if needs_fetch and not signs_own:
             try:
                 trust = self._fetch_crls_from_any_source(ctx, node, trust)

@@ -10,10 +10,15 @@ import pytest
 from cryptography.x509 import ocsp
 
 from broker.authority.rollover_readiness import list_standbys_without_next_ca_key
-from broker.errors import NotPrimaryError, StorageError
+from broker.errors import NotPrimaryError, StorageError, UnavailableError
 from broker.ledger.backend import LOCAL
 from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.enrollment import (
+    CACertificatesAndCRLsReply,
+    EnrollmentView,
+    GetCACertificatesAndCRLs,
+    SetTOTPEnrollmentOpen,
+)
 from broker.wire.failover import (
     ListStandbys,
     PromoteNode,
@@ -24,7 +29,19 @@ from broker.wire.failover import (
 )
 from broker.wire.ids import Service
 from broker.wire.metrics import Metric
+from broker.wire.node import GetNode, NodeView
 from broker.wire.ocsp import OCSPReply
+from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
+from broker.wire.revocation_checks import CheckState, GetCheckState
+from broker.wire.roster import (
+    GetHeartbeatPlan,
+    GetTrustBundle,
+    HeartbeatPlan,
+    InstallTrustBundle,
+    TrustBundleInstalled,
+    TrustBundleReply,
+)
+from tests.support.mesh.guest_helpers import revoke
 from tests.support.mesh.in_process_mesh import (
     TIMERS,
     InProcessMesh,
@@ -249,6 +266,37 @@ def test_primary_stops_serving_during_a_long_database_outage_and_resumes_afterwa
         cluster.start()
     mesh.run(10_000, until=lambda: mesh.is_active_primary(atlas))
     atlas.ask(Service.CONSOLE, CLOSE, EnrollmentView)
+
+
+def test_revocations_need_no_journal_read_without_the_database(
+    mesh: InProcessMesh, cluster: PostgresCluster
+) -> None:
+    """The connection ends just after the journal has grown, when every cached read is outdated."""
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    birch.broker.ledger.use_offline_copy(birch.broker.paths.offline_copy)
+    mesh.run(2_000)
+    phone = issue(atlas.broker, "phone")
+    revoke(atlas.broker, phone.serial)
+    bundle = atlas.ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply).bundle
+    birch.broker.ledger.probe_writable(1)
+    cluster.stop()
+    try:
+        with pytest.raises(StorageError):
+            birch.broker.ledger.probe_writable(2)
+        assert (
+            birch.ask(Service.ROSTER_SYNC, GetRosterSyncPlan(), RosterSyncPlan).errand == "bundle"
+        )
+        birch.ask(Service.ROSTER_SYNC, InstallTrustBundle(bundle, "atlas"), TrustBundleInstalled)
+        assert birch.ask(Service.ROSTER_SYNC, GetNode(), NodeView).key_holders
+        trust = birch.ask(
+            Service.ROSTER_SYNC, GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply
+        )
+        assert trust.issuing == phone.issuing
+        assert phone.serial in birch.ask(Service.GATEWAY, GetCheckState(), CheckState).serials
+        with pytest.raises(UnavailableError, match="no heartbeats"):
+            birch.ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
+    finally:
+        cluster.start()
 
 
 def test_database_outage_is_reported_by_health_status_metrics_and_notification(

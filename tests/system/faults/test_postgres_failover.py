@@ -4,6 +4,7 @@ import getpass
 import http.client
 import json
 import re
+import shutil
 import signal
 import ssl
 import subprocess
@@ -182,6 +183,21 @@ def read_readiness(node: RealNode) -> str:
         return client.getresponse().read().decode()
 
 
+def is_in_crl(node: RealNode, serial: int) -> bool:
+    with suppress(FileNotFoundError):
+        crl = x509.load_pem_x509_crl((node.home / "trust/crl.pem").read_bytes())
+        return crl.get_revoked_certificate_by_serial_number(serial) is not None
+    return False
+
+
+def add_hook_that_copies_the_crl(node: RealNode) -> None:
+    node.certmesh("down")
+    copy = f"cd {node.home} && cp trust/crl.pem new.crl && mv new.crl loaded.crl"
+    paths = Paths(node.home, node.home, node.home / "run")
+    add_shell_hook(paths, copy, event=["crl_changed"], user=getpass.getuser())
+    node.certmesh("up")
+
+
 def lock_out(cluster: PostgresCluster, user: str) -> None:
     cluster.run_sql(
         f"ALTER ROLE {user} NOLOGIN; COMMIT; SELECT pg_terminate_backend(pid) "  # noqa: S608 (constant)
@@ -217,11 +233,7 @@ def test_key_holder_without_its_database_keeps_learning_of_revocations(
         eventually(has_verdicts, within_s=60)
 
     with start_pair(PORT + 8, *urls, f'listen.check="{address}"') as (atlas, birch):
-        birch.certmesh("down")
-        copy = f"cd {birch.home} && cp trust/crl.pem new.crl && mv new.crl loaded.crl"
-        paths = Paths(birch.home, birch.home, birch.home / "run")
-        add_shell_hook(paths, copy, event=["crl_changed"], user=getpass.getuser())
-        birch.certmesh("up")
+        add_hook_that_copies_the_crl(birch)
         for guest in guests:
             file = f"{tmp_path}/{guest}.pem"
             atlas.certmesh("guest", "make", guest, "--use", "client", "-o", file)
@@ -236,6 +248,7 @@ def test_key_holder_without_its_database_keeps_learning_of_revocations(
         eventually(lambda: get_node_role(atlas) == "primary", within_s=60)
         revoke("anna")
         assert "not permitted to log in" in birch.run("status").stdout
+        eventually(lambda: get_standby_state(atlas) == "unready")
 
         birch.certmesh("down")
         assert "not permitted to log in" in birch.run("up", "--timeout", "10s").stdout
@@ -308,6 +321,49 @@ def test_primary_of_a_copied_database_is_reported(postgres_cluster) -> None:
             lambda: any("another database" in one.run("status").stdout for one in (atlas, birch)),
             within_s=60,
         )
+
+
+@pytest.mark.parametrize("missing", ["database", "standby", "standby_until_edited"])
+def test_standby_on_the_old_database_yields_to_a_restored_primary(
+    postgres_cluster, tmp_path, missing
+) -> None:
+    name = f"restored_without_{missing}"
+    postgres_cluster.run_sql(f"CREATE DATABASE {name}")
+    postgres_cluster.run_sql(f"CREATE ROLE {name} SUPERUSER LOGIN")
+    urls = postgres_cluster.address(name), postgres_cluster.address(name, name)
+    with start_pair(PORT + 2, *urls) as (atlas, birch):
+        backup, kit = tmp_path / "home.cmbackup", tmp_path / "kit.txt"
+        kit.write_text(atlas.kit)
+        atlas.certmesh("guest", "make", "anna", "--use", "client", "-o", f"{tmp_path}/anna.pem")
+        serial = x509.load_pem_x509_certificate((tmp_path / "anna.pem").read_bytes()).serial_number
+        atlas.certmesh("backup", "create", "-o", str(backup))
+        atlas.certmesh("guest", "revoke", "anna", "--yes")
+        eventually(lambda: is_in_crl(birch, serial))
+        lock_out(postgres_cluster, name) if missing == "database" else birch.certmesh("down")
+        kill_node(atlas)
+        shutil.rmtree(atlas.home)
+        atlas.certmesh("backup", "restore", str(backup), "--kit-file", str(kit), "--yes")
+        atlas.run("up")
+        eventually(
+            lambda: '"phase":"serving"' in atlas.run("status").stdout.replace(" ", ""), within_s=90
+        )
+
+        if missing != "standby_until_edited":
+            postgres_cluster.run_sql(f"ALTER ROLE {name} LOGIN")
+            birch.run("up")
+            eventually(
+                lambda: "restored ledger" in birch.run("standby", "list").stdout, within_s=60
+            )
+            assert birch.run("invite", "create", "dill").returncode != 0
+            assert (get_node_role(atlas), get_node_role(birch)) == ("primary", "standby")
+            eventually(lambda: get_standby_state(atlas) != "ready")
+            birch.certmesh("down")
+
+        settings = birch.home / "certmesh.toml"
+        settings.write_text(re.sub(r"(?m)^database\b.*", "", settings.read_text()))
+        birch.certmesh("up")
+        eventually(lambda: get_standby_state(atlas) == "ready", within_s=90)
+        eventually(lambda: is_in_crl(atlas, serial) and is_in_crl(birch, serial), within_s=60)
 
 
 def test_failed_creator_follows_the_new_primary_back_to_a_file(postgres_cluster) -> None:
