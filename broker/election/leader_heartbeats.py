@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from broker.election.inputs import ElectionTiming, PeerObservation, PersistedElectionState
 from broker.units import Millis
+from broker.wire.failover import NO_DATABASE, get_state_code
 from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 BEATS_MAX = 8
@@ -148,6 +149,7 @@ class NodeContactTracker:
         self._last_contact_ms: dict[str, Millis] = {}
         self._ineligible: dict[str, Millis] = {}
         self._idle: dict[str, Millis] = {}
+        self._has_database: dict[str, bool] = {}
 
     def record_contact(self, host: str, now_ms: Millis) -> None:
         self._last_contact_ms.pop(host, None)
@@ -157,6 +159,7 @@ class NodeContactTracker:
 
     def record_role_report(self, claim: KeyHolderRoleReport, now_ms: Millis) -> None:
         """Record whether a key holder is serving and whether it could take over."""
+        self._has_database[claim.host] = get_state_code(claim.reason) != NO_DATABASE
         if claim.serving:
             self._idle.pop(claim.host, None)
         else:
@@ -165,6 +168,10 @@ class NodeContactTracker:
             self._ineligible.pop(claim.host, None)
         else:
             self._ineligible[claim.host] = now_ms
+
+    def has_lost_database(self, host: str) -> bool:
+        """Return whether a key holder last reported that it cannot use the shared database."""
+        return not self._has_database.get(host, True)
 
     def get_last_contact_time_ms(self, host: str) -> Millis | None:
         return self._last_contact_ms.get(host)

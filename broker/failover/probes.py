@@ -19,10 +19,12 @@ from broker.failover.takeover import feed_peer_message_to_election
 from broker.node import peer_auth
 from broker.settings import takeover
 from broker.settings.advertised_addresses import filter_ip_literals
+from broker.text import TEXT_LENGTH_MAX
 from broker.units import Millis
 from broker.wire import failover_probes as wire
 from broker.wire import mdns_name
 from broker.wire.base import Ack
+from broker.wire.failover import NO_DATABASE
 from broker.wire.ids import Service
 from broker.wire.roster import AuthenticatedPeer
 from broker.wire.signed_statements import CLONES_MAX, KeyHolderRoleReport
@@ -163,6 +165,9 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         election.explain_unready_standby(node.get_election_inputs()),
     )
     standby = node.role == "standby"
+    if is_offline := failover.ledger.is_offline:
+        detail = failover.core.storage.detail if failover.core.storage else "the connection ended"
+        reason = f"{NO_DATABASE}: {detail}"[:TEXT_LENGTH_MAX]
     return KeyHolderRoleReport(
         host=node.host,
         role=node.role,
@@ -174,7 +179,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         sequence=head.sequence,
         hash=head.hash,
         promotable=standby and not reason,
-        reason=reason if standby else "",
+        reason=reason if standby or is_offline else "",
         called=election.is_promotion_requested(now_ms),
         life=failover.core.boot_id,
         doubled=tuple(failover.gossip.clones.find_cloned_hosts(now_ms))[:CLONES_MAX],

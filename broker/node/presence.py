@@ -84,6 +84,8 @@ def get_last_seen_time(node: NodeState, row: MemberRow, now: UnixSeconds) -> Uni
     election = node.election
     if not active or election is None:
         return beat_at
+    if election.contacts.has_lost_database(row.host):
+        return beat_at  # it still probes, but can no longer report on its services
     # A primary sends no member heartbeats, so use the election's contact times. This also
     # covers a former primary.
     is_leader = election.leader is not None and election.leader.host == row.host

@@ -264,11 +264,15 @@ class CloseMergeConflictReview(APIRequest[Ack], frozen=True, tag="close-review")
     operator: Text = ""
 
 
+NO_DATABASE = "storage"
+"""The code in the role report of a key holder that cannot use its shared database."""
+
+
 def get_state_code(description: str) -> str:
     """Return the code of a node's `powers`, or of the `reason` in a key holder's role report.
 
     Both have the form `CODE` or `CODE: explanation`, as in `lagging: row 7 of 9`. The codes
-    `caretaker`, `pending`, `lagging` and `locked` are part of the protocol. Only the explanation
-    may be reworded.
+    `caretaker`, `pending`, `lagging`, `locked` and `storage` are part of the protocol. Only the
+    explanation may be reworded.
     """
     return description.partition(":")[0]

@@ -198,6 +198,11 @@ def add_hook_that_copies_the_crl(node: RealNode) -> None:
     node.certmesh("up")
 
 
+def list_online_hosts(node: RealNode) -> set[str]:
+    members = json.loads(node.run("status").stdout)["members"]
+    return {line["host"] for line in members if not line["offline"]}
+
+
 def lock_out(cluster: PostgresCluster, user: str) -> None:
     cluster.run_sql(
         f"ALTER ROLE {user} NOLOGIN; COMMIT; SELECT pg_terminate_backend(pid) "  # noqa: S608 (constant)
@@ -249,6 +254,7 @@ def test_key_holder_without_its_database_keeps_learning_of_revocations(
         revoke("anna")
         assert "not permitted to log in" in birch.run("status").stdout
         eventually(lambda: get_standby_state(atlas) == "unready")
+        eventually(lambda: list_online_hosts(atlas) == {"atlas"}, within_s=90)
 
         birch.certmesh("down")
         assert "not permitted to log in" in birch.run("up", "--timeout", "10s").stdout
@@ -265,6 +271,7 @@ def test_key_holder_without_its_database_keeps_learning_of_revocations(
         eventually(lambda: atlas.run("guest", "revoke", "cara", "--yes").returncode == 0)
         revoked.append("cara")
         eventually(has_verdicts, within_s=60)
+        eventually(lambda: list_online_hosts(atlas) == {"atlas", "birch"})
 
 
 @pytest.mark.parametrize("role", ["standby", "primary"])
