@@ -38,6 +38,11 @@ from broker.wire.replacement import format_step
 CREATE_TIMEOUT_MS = 600_000
 DIGEST_PREFIX_LENGTH = 16
 
+STANDBY_DATABASE_ADVICE = """\
+its ledger is now a file, but the standbys still use PostgreSQL; start each, and check its status:
+  if it is a standby, remove the `database` line from its certmesh.toml, and restart it
+  if it stays the primary, it has a later ledger than this backup; join this host to it again"""
+
 
 @click.group(cls=CommandGroup, commands=(schedule,))
 def backup() -> None:
@@ -198,6 +203,11 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             f"{info.host} listened on {address}, which is not an address of this machine; use "
             "--listen ADDRESS, or assign that address before running certmesh up",
         )
+    if used_database(info.settings):
+        ctx.screen.print_note(
+            "if the PostgreSQL database has survived, start a standby instead of restoring; it has "
+            "every later change"
+        )
     question = (
         f"Restore {info.host} of mesh {info.mesh_name} (journal entry {info.sequence}) on "
         "this machine?"
@@ -258,8 +268,8 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
     for line in next_steps:
         screen.line(f"  {line}")
     if used_database(info.settings):
-        screen.line("its ledger is now a file, so standbys must stop using PostgreSQL; on each:")
-        screen.line("  remove the `database` line from certmesh.toml, and restart the node")
+        for line in STANDBY_DATABASE_ADVICE.splitlines():
+            screen.line(line)
     if info.services:
         screen.line("when it is the primary, bring back the services that you still use:")
     for steps in info.services:
