@@ -152,6 +152,8 @@ class LeasedElection(election.Election):
             effects.append(self.step_down(phases.TransitionReason.OUTRANKED, now_ms, detail))
         elif detail := lease.explain_supersession():
             effects.append(self.step_down(phases.TransitionReason.OUTRANKED, now_ms, detail))
+        elif self.highest_term > max(self._queried_in_term, self.term):
+            pass  # the next query shows whether this database has leased that term
         elif lease.term != self.term:
             effects.append(self._next_term_promotion(CAUSE_UNACKNOWLEDGED_PROMOTION, ""))
         elif self.phase is phases.Phase.PENDING:

@@ -55,6 +55,7 @@ class RestoreMarker(Body, frozen=True):
     """Durable marker: this ledger was restored from a backup made at `created_at`.
 
     Attributes:
+        term: The node resumes in a later term than this.
         settled: The poll has finished and this node has resumed in `new_term`.
         silent: Members that never answered the poll.
         was: This node's member ID before the restore.

@@ -63,6 +63,7 @@ from broker.pki.seal import unlock_ca_keys_with_recovery_secret
 from broker.roster import replacement
 from broker.runtime.files import ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
+from broker.settings.loading import names_database
 from broker.settings.sections import Settings
 from broker.text import EncodingError, decode_text
 from broker.wire.backup import RestoreParams, RestoreResult
@@ -74,6 +75,12 @@ from broker.wire.replacement import ServiceSteps
 
 WORKDIR_PREFIX = "restoring-"
 SETTINGS_BYTES_MAX = 1_048_576
+DATABASE_TERM_GAP = 100
+"""Terms that a ledger restored from PostgreSQL skips.
+
+A standby that boots later takes the old database's lease before it hears of the restore. Its term
+must be the lower one, so that it yields.
+"""
 
 
 def run_restore_command(settings: Settings, paths: Paths, *, file: Path) -> int:
@@ -264,13 +271,14 @@ def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
     """
     path, header = backup.workdir / LEDGER, backup.header
     assign_new_incarnation_id(path)
+    skipped_terms = DATABASE_TERM_GAP if names_database(_read_settings_file(backup)) else 0
     with closing(Ledger.open(path, node=header.host)) as ledger:
         marker = RestoreMarker(
             at=wall_clock_s(),
             created_at=header.created_at,
             host=header.host,
             digest=header.digest,
-            term=header.term,
+            term=header.term + skipped_terms,
             sequence=header.sequence,
             services=backup.services,
         )
@@ -321,10 +329,6 @@ def _build_result_from_backup(
     backup: ExtractedBackup, signed: backup_format.SignedHeader, params: RestoreParams
 ) -> RestoreResult:
     summary = _build_result_from_header(backup.header, signed)
-    file = backup.workdir / SETTINGS
-    text = (
-        _decode_settings_file_text(file.read_bytes()[:SETTINGS_BYTES_MAX]) if file.exists() else ""
-    )
     return msgspec.structs.replace(
         summary,
         rows=backup.rows,
@@ -332,13 +336,15 @@ def _build_result_from_backup(
         verify_only=params.verify_only,
         opened=True,
         unlocks=backup.mesh.policy.unattended,
-        settings=text,
+        settings=_read_settings_file(backup),
         has_root_key=backup.has_root_key,
         services=backup.services,
     )
 
 
-def _decode_settings_file_text(raw: bytes) -> str:
+def _read_settings_file(backup: ExtractedBackup) -> str:
+    file = backup.workdir / SETTINGS
+    raw = file.read_bytes()[:SETTINGS_BYTES_MAX] if file.exists() else b""
     try:
         return decode_text(raw)
     except EncodingError:

@@ -194,3 +194,12 @@ def check_address_lists(settings: Settings, source: str) -> None:
             raise SettingsError(
                 f"{source}: {name}: {problem}", hint=f"certmesh config set {name} ADDRESS,..."
             )
+
+
+def names_database(text: str) -> bool:
+    """Return whether a settings file, such as the one in a backup, sets `broker.database`."""
+    try:
+        section = tomllib.loads(text).get("broker")
+    except tomllib.TOMLDecodeError:
+        return False
+    return isinstance(section, dict) and bool(section.get("database"))

@@ -19,7 +19,6 @@ from broker.cli.commands.authority import destroy
 from broker.cli.commands.recovery.restore import (
     find_nonlocal_listen_addresses,
     prepare_node_home_for_restore,
-    used_database,
 )
 from broker.cli.node.options import NodeOptions
 from broker.election.inputs import PersistedElectionState
@@ -29,6 +28,7 @@ from broker.ledger.ledger import Ledger
 from broker.pki.recovery_kit import parse_recovery_secret
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.settings.loading import names_database
 from broker.units import UnixSeconds
 from broker.wire.backup import BackupListEntry, BackupListView
 from broker.wire.codec import encode_untagged_struct
@@ -319,8 +319,8 @@ def test_restored_settings_drop_old_directories_and_keep_hooks(home: Path) -> No
     prepared = prepare_node_home_for_restore(home / "new", settings, "atlas", options)
     assert prepared.paths.data == home / "new"
     assert not prepared.settings.broker.database
-    assert used_database(settings)
-    assert not used_database(prepared.paths.settings.read_text())
+    assert names_database(settings)
+    assert not names_database(prepared.paths.settings.read_text())
     assert prepared.settings.node.name == "atlas"
     assert prepared.settings.hook[0].command == ("systemctl", "reload", "nginx")
 

@@ -346,6 +346,12 @@ def test_standby_on_the_old_database_yields_to_a_restored_primary(
         atlas.certmesh("backup", "create", "-o", str(backup))
         atlas.certmesh("guest", "revoke", "anna", "--yes")
         eventually(lambda: is_in_crl(birch, serial))
+        if missing == "standby":  # the database is then two terms ahead of the backup
+            for node in (atlas, birch):
+                eventually(
+                    lambda node=node: node.run("standby", "step-down", "--yes").returncode == 0
+                )
+            eventually(lambda: get_node_role(atlas) == "primary")
         lock_out(postgres_cluster, name) if missing == "database" else birch.certmesh("down")
         kill_node(atlas)
         shutil.rmtree(atlas.home)
@@ -361,6 +367,7 @@ def test_standby_on_the_old_database_yields_to_a_restored_primary(
             eventually(
                 lambda: "restored ledger" in birch.run("standby", "list").stdout, within_s=60
             )
+            eventually(lambda: get_node_role(birch) == "standby")
             assert birch.run("invite", "create", "dill").returncode != 0
             assert (get_node_role(atlas), get_node_role(birch)) == ("primary", "standby")
             eventually(lambda: get_standby_state(atlas) != "ready")

@@ -11,7 +11,6 @@ from broker.cli.commands.recovery.restore import (
     create_temporary_node_home,
     find_nonlocal_listen_addresses,
     prepare_node_home_for_restore,
-    used_database,
     verify_or_restore_backup,
 )
 from broker.cli.context import CLIContext
@@ -25,6 +24,7 @@ from broker.clock import wall_clock_s
 from broker.display.formatting import format_count, format_rfc3339, group_digits
 from broker.errors import ConflictError
 from broker.runtime.exit_codes import Exit
+from broker.settings.loading import names_database
 from broker.wire.backup import (
     BackupView,
     ListBackups,
@@ -37,11 +37,6 @@ from broker.wire.replacement import format_step
 
 CREATE_TIMEOUT_MS = 600_000
 DIGEST_PREFIX_LENGTH = 16
-
-STANDBY_DATABASE_ADVICE = """\
-its ledger is now a file, but the standbys still use PostgreSQL; start each, and check its status:
-  if it is a standby, remove the `database` line from its certmesh.toml, and restart it
-  if it stays the primary, it has a later ledger than this backup; join this host to it again"""
 
 
 @click.group(cls=CommandGroup, commands=(schedule,))
@@ -203,7 +198,7 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             f"{info.host} listened on {address}, which is not an address of this machine; use "
             "--listen ADDRESS, or assign that address before running certmesh up",
         )
-    if used_database(info.settings):
+    if names_database(info.settings):
         ctx.screen.print_note(
             "if the PostgreSQL database has survived, start a standby instead of restoring; it has "
             "every later change"
@@ -267,9 +262,11 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         screen.line("the CA is locked; after each start, run: certmesh ca unlock")
     for line in next_steps:
         screen.line(f"  {line}")
-    if used_database(info.settings):
-        for line in STANDBY_DATABASE_ADVICE.splitlines():
-            screen.line(line)
+    if names_database(info.settings):
+        screen.line(
+            "its ledger is now a file; when it is the primary, start each standby, and then:"
+        )
+        screen.line("  remove the `database` line from its certmesh.toml, and restart it")
     if info.services:
         screen.line("when it is the primary, bring back the services that you still use:")
     for steps in info.services:

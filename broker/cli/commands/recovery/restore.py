@@ -172,14 +172,6 @@ def find_nonlocal_listen_addresses(settings: str, options: NodeOptions) -> tuple
     )
 
 
-def used_database(settings: str) -> bool:
-    """Return whether the backed-up node kept its ledger in PostgreSQL."""
-    try:
-        return bool(parse_settings(parse_toml(settings, "it"), "it").broker.database)
-    except MeshError:
-        return False
-
-
 def prepare_node_home_for_restore(
     home: Path, settings: str, host: str, options: NodeOptions
 ) -> NodeHome:
