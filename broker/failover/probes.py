@@ -74,7 +74,11 @@ def handle_key_holder_probe(
         failover, request.peer
     )
     if not is_removed:
-        holder = peer_auth.authorize_key_holder(failover.node, batch, caller, request.peer)
+        try:
+            holder = peer_auth.authorize_key_holder(failover.node, batch, caller, request.peer)
+        except NotAMemberError:
+            _learn_of_restored_primary(failover, batch, caller, request)
+            raise
         if request.claim.host != holder.host:
             raise NotAMemberError(f"{holder.host} claims to be {request.claim.host[:64]!r}")
         address_search.record_lead(failover, holder.host, (request.peer.address,), by=holder.host)
@@ -95,6 +99,24 @@ def handle_key_holder_probe(
     return wire.HelloAnswer(
         claim, gossip, unreachable_reason, failover.known_alerts(), failover.report_problems()
     )
+
+
+def _learn_of_restored_primary(
+    failover: FailoverState, batch: Batch, caller: Caller, request: wire.KeyHolderProbe
+) -> None:
+    """Accept the CA's signed heartbeats from a primary that the shared database does not know.
+
+    A restored primary has a new identity, which a standby on the old database never learns.
+    """
+    node, claim = failover.node, request.claim
+    if failover.ledger.is_shared and claim.serving and claim.term >= node.term:
+        observation = verify_peer_heartbeats_and_journal_head(
+            failover, caller.now_ms, request.peer.host, request.gossip
+        )
+        if observation.beats:
+            feed_peer_message_to_election(
+                failover, batch, observation, request.gossip, caller.now_ms
+            )
 
 
 def _is_active_member_without_ca_role(failover: FailoverState, peer: AuthenticatedPeer) -> bool:

@@ -330,7 +330,9 @@ def test_primary_of_a_copied_database_is_reported(postgres_cluster) -> None:
         )
 
 
-@pytest.mark.parametrize("missing", ["database", "standby", "standby_until_edited"])
+@pytest.mark.parametrize(
+    "missing", ["database", "standby", "standby_and_address", "standby_until_edited"]
+)
 def test_standby_on_the_old_database_yields_to_a_restored_primary(
     postgres_cluster, tmp_path, missing
 ) -> None:
@@ -355,7 +357,8 @@ def test_standby_on_the_old_database_yields_to_a_restored_primary(
         lock_out(postgres_cluster, name) if missing == "database" else birch.certmesh("down")
         kill_node(atlas)
         shutil.rmtree(atlas.home)
-        atlas.certmesh("backup", "restore", str(backup), "--kit-file", str(kit), "--yes")
+        moved = ("--listen", "127.0.0.3") if missing == "standby_and_address" else ()
+        atlas.certmesh("backup", "restore", str(backup), "--kit-file", str(kit), "--yes", *moved)
         atlas.run("up")
         eventually(
             lambda: '"phase":"serving"' in atlas.run("status").stdout.replace(" ", ""), within_s=90
@@ -375,6 +378,8 @@ def test_standby_on_the_old_database_yields_to_a_restored_primary(
 
         settings = birch.home / "certmesh.toml"
         settings.write_text(re.sub(r"(?m)^database\b.*", "", settings.read_text()))
+        if moved:  # mDNS is off
+            birch.certmesh("config", "set", "discovery.peers", f"127.0.0.3:{atlas.port + 1}")
         birch.certmesh("up")
         eventually(lambda: get_standby_state(atlas) == "ready", within_s=90)
         eventually(lambda: is_in_crl(atlas, serial) and is_in_crl(birch, serial), within_s=60)
