@@ -357,7 +357,8 @@ def test_standby_on_the_old_database_yields_to_a_restored_primary(
         lock_out(postgres_cluster, name) if missing == "database" else birch.certmesh("down")
         kill_node(atlas)
         shutil.rmtree(atlas.home)
-        moved = ("--listen", "127.0.0.3") if missing == "standby_and_address" else ()
+        ports = ("--enroll-port", str(atlas.port), "--mesh-port", str(atlas.port + 1))
+        moved = ("--listen", "127.0.0.3", *ports) if missing == "standby_and_address" else ()
         atlas.certmesh("backup", "restore", str(backup), "--kit-file", str(kit), "--yes", *moved)
         atlas.run("up")
         eventually(
