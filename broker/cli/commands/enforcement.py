@@ -82,8 +82,9 @@ def may_have_dashboard_grant(ctx: CLIContext, name: str) -> bool:
 class Report:
     """Collects the parts of the report, and prints each one unless the output is JSON.
 
-    Without `has_match`, the revocation matched nobody, so no host counts as enforcing it. Hosts
-    that lack it are still named, because it covers certificates that the CA may have lost.
+    Without `has_match`, the revocation matched nobody or failed in part, so no host counts as
+    enforcing it. Hosts that lack it are still named, because it covers certificates that the CA may
+    have lost.
     The operator has chosen to `keep` some names, so they get no warning.
     """
 

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
 from broker.errors import ForbiddenError, MalformedMessageError
@@ -10,6 +11,7 @@ from broker.ledger.ssh import SSHQueries
 from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
+from broker.wire.guests import RevokeGuest
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue
@@ -107,6 +109,21 @@ def test_key_missing_from_the_revocation_list_needs_attention(real_broker, certm
         revocation, "revoke_ssh_user", lambda *args: replace(revoke(*args), covers_keys=False)
     )
     assert certmesh("login", "revoke", "dana", "--yes").status == Exit.ATTENTION
+
+
+def test_failed_revocation_is_enforced_nowhere(real_broker, certmesh, monkeypatch):
+    issue(real_broker, "dana")
+    call = APIClient.call
+
+    def refuse_revocations(api, request, **options):
+        if isinstance(request, RevokeGuest):
+            raise ForbiddenError("it cannot be forwarded", hint="run this on atlas")
+        return call(api, request, **options)
+
+    monkeypatch.setattr(APIClient, "call", refuse_revocations)
+    done = certmesh("login", "revoke", "dana", "--yes")
+    assert (done.status, "run this on atlas" in done.err) == (Exit.ATTENTION, True)
+    assert "enforced by" not in done.out
 
 
 def test_older_primary_is_explained(console, certmesh):

@@ -92,7 +92,8 @@ def revoke(
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
         results = [_try_end(ctx, api, one, reason) for one in chosen]
         blind = sum(one["code"] == ProblemCode.LOGIN_BLOCK_UNMATCHED for one in ctx.screen.problems)
-        reporter = enforcement.Report(ctx, wait.ms, has_match=len(chosen) > blind, keep=keep)
+        has_ended = all(results) and len(chosen) > blind
+        reporter = enforcement.Report(ctx, wait.ms, has_match=has_ended, keep=keep)
         report = reporter.finish(_VERIFIERS, person, also)
         parts = report["enforcement"]
         remains = _report_rest(ctx, [one for one in found if one not in chosen], parts, keep)
@@ -235,6 +236,7 @@ def _try_end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bo
         is_complete = ctx.unless_done(partial(_end, ctx, api, access, reason)) is not False
     except MeshError as error:
         text = f"cannot revoke the {access.what} {access.name}: {error.detail}"
+        text += f"; {error.hint}" if error.hint else ""
         ctx.screen.report(ProblemCode.ACCESS_REMAINS, text, access.name)
         return False
     if is_complete and not ctx.json:
