@@ -48,7 +48,7 @@ class LeaseStatus(msgspec.Struct, frozen=True):
     def explain_supersession(self) -> str:
         return self.superseded_by and (
             f"{self.superseded_by} became the primary with a restored ledger or another database; "
-            "set broker.database as it is there"
+            "remove broker.database here, unless that host has one to copy"
         )
 
 

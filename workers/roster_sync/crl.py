@@ -71,6 +71,7 @@ class CRLSyncTask:
         self._checked_version: BundleVersion | None = None
         self._fetched_version: BundleVersion | None = None
         self._longer_requested_at_ms: Millis | None = None
+        self._broker_boot_id = ""
         self._failed = False
         self._port: Port = "enroll"
         self._retry_in_ms: int | None = None
@@ -80,6 +81,9 @@ class CRLSyncTask:
         self._retry_in_ms = None
         try:
             node = ctx.node()
+            if self._broker_boot_id != ctx.broker_boot_id():
+                # A restarted broker may have a new, empty ledger.
+                self._broker_boot_id, self._checked_at_ms = ctx.broker_boot_id(), None
             if (
                 node.mesh is None
                 or ctx.stopping()

@@ -180,6 +180,17 @@ def test_crl_is_not_refetched_while_fresh_and_the_bundle_is_unchanged(
     assert len(fake_primary.received) == 1
 
 
+def test_crl_is_fetched_at_once_if_a_restarted_broker_has_none(
+    crl_sync_task, worker_context, stub_broker, fake_primary, ca, monkeypatch
+) -> None:
+    crl_sync_task.run(worker_context)
+    empty = make_trust_reply(ca, crl=b"", this_update=None, next_update=None)
+    stub_broker.answers[GetCACertificatesAndCRLs] = lambda _: empty
+    monkeypatch.setattr(worker_context, "broker_boot_id", lambda: "restarted")
+    crl_sync_task.run(worker_context)
+    assert len(fake_primary.received) == 2
+
+
 def test_crl_needs_refresh_once_half_of_its_validity_has_passed(
     ca: SmallCA,
 ) -> None:
