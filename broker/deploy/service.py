@@ -20,6 +20,8 @@ from broker.wire.json_files import decode_json
 from broker.wire.replacement import ServiceSetup
 
 STATUS_FILE = "status.json"
+TRUST_RECORD_FILE, LOAD_RECORD_FILE = "trust-delivered", "loaded.json"
+"""The worker's records of the CA and CRL files that a service has been given, and has loaded."""
 
 
 class ServiceCertificateConfig(msgspec.Struct, frozen=True):

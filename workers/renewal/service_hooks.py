@@ -18,7 +18,7 @@ from broker.clock import monotonic_ms, wall_clock_s
 from broker.deploy import steps
 from broker.deploy.files import KEYSTORE_PASSWORD, list_names
 from broker.deploy.messages import CRASH_WINDOW_MS, DeployRequest, DeployResult, Reload
-from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.service import LOAD_RECORD_FILE, TRUST_RECORD_FILE, ServiceCertificateConfig
 from broker.display.duration import Duration
 from broker.errors import MalformedMessageError
 from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
@@ -111,8 +111,8 @@ class ServiceHooks(HookSet):
         self._config = config
         self._reloads = reloads
         self._directory = paths.certificates / SERVICES_DIR / config.label
-        self._record = self._directory / "trust-delivered"
-        self._load_file = self._directory / "loaded.json"
+        self._record = self._directory / TRUST_RECORD_FILE
+        self._load_file = self._directory / LOAD_RECORD_FILE
         record = self._read_load_record()
         self._edits_copies = record.edits_copies
         self.is_crl_unverified, self.crl_test = record.is_crl_unverified, record.crl_test
@@ -124,6 +124,9 @@ class ServiceHooks(HookSet):
         """Let the next deployment do what only `cert add` may, even after a long approval."""
         self.crl_test = self.crl_test.excuse(self._config.reset_crl_test)
         self._update_load_record(is_adding=True, crl_test=self.crl_test)
+
+    def has_had_trust_files(self) -> bool:
+        return bool(self._read_record())
 
     def find_pending_ca_or_crl_change_event(self) -> str:
         """Return `ca_changed` or `crl_changed` if the service has an outdated file, else ""."""

@@ -51,6 +51,7 @@ TRUST_CHECK_MS = 3_600_000
 """A fallback. A change of the node's CA or CRL file is noticed at once."""
 APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
+NO_CRL = "it may admit revoked clients, because it gets no CRL until it has a new certificate"
 
 REFUSALS = (
     errors.ApprovalDeniedError,
@@ -211,7 +212,8 @@ class ServiceRenewer:
     def copy_trust_files_ahead(self) -> None:
         """Copy changed CA and CRL files. `maintain` reloads for them, and reports any error."""
         with contextlib.suppress(errors.MeshError, OSError):
-            self._hooks.copy_trust_files_ahead()
+            if self._can_deliver_trust_files():
+                self._hooks.copy_trust_files_ahead()
 
     def maintain(
         self, issue: IssueCertificate, trust_stats: tuple[str, ...], fraction: float
@@ -427,7 +429,7 @@ class ServiceRenewer:
         """Give the service a changed CRL or CA certificate."""
         with self._record_errors(self._trust, "copy"):
             event = self._hooks.find_pending_ca_or_crl_change_event()
-            if event and self._deployer.store.load_live_certificate() is not None:
+            if event and self._can_deliver_trust_files():
                 if failures := self._deployer.run_hooks_for_event(event):
                     self._trust.step = logic.find_failed_step(failures, ())
                     failure = logic.describe_hook_failures(failures)
@@ -437,6 +439,15 @@ class ServiceRenewer:
             self._trust.back_off(self._policy)
         else:
             self._trust.succeed(TRUST_CHECK_MS)
+
+    def _can_deliver_trust_files(self) -> bool:
+        """Without a certificate, as after `join --again`, a service may still run on its copies.
+
+        Its command does not run then, because that may read the certificate's missing files.
+        """
+        if self._config.place and not self._config.command and self._hooks.has_had_trust_files():
+            return True
+        return self._deployer.store.load_live_certificate() is not None
 
     @contextlib.contextmanager
     def _record_errors(self, task: _Task, step: DeploymentStep) -> Iterator[None]:
@@ -527,6 +538,9 @@ class ServiceRenewer:
         if record is not None and record.detail and not record.is_working:
             is_down, step = record.state == "installed", record.step or "reload"
             yield _Fault("waiting" if is_down else record.state, step, record.detail, is_down)
+        hooks = self._hooks
+        if record is None and hooks.has_had_trust_files() and not self._can_deliver_trust_files():
+            yield _Fault("waiting", "issue", NO_CRL)
         unissued: DeploymentState = "failed" if record else "waiting"
         # A working service that waits for more names has not failed at any step.
         awaits_more = record is not None and self._awaits_approval()

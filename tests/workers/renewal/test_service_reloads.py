@@ -1,9 +1,11 @@
 """A deployment reloads a unit as seldom as it can, and starts none that someone stopped."""
 
+import shutil
 from unittest.mock import Mock
 
 import pytest
 
+from broker.cli.commands.node import rejoin
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.service import unit_warnings
 from broker.clock import boottime_ms
@@ -18,6 +20,7 @@ from tests.support.workers.service_cert_harness import (
     read_events,
 )
 from tests.support.workers.small_ca import SmallCA
+from workers.renewal.service_renewal import NO_CRL
 
 
 class FakeSystemd:
@@ -248,3 +251,41 @@ def test_doctor_names_restart_for_a_unit_that_cannot_reload(harness, paths):
     assert finding.state == "warn"
     assert "redis" in finding.detail
     assert "--restart" in finding.hint
+
+
+@pytest.mark.parametrize("kind", ["copies", "command", "no copies"])
+def test_service_that_waits_after_a_rejoin_gets_each_crl_or_says_that_it_does_not(
+    harness, systemd, paths, home, monkeypatch, kind
+):
+    monkeypatch.setattr(rejoin.leave, "stop_node", Mock())
+    tls, command = home / "tls", log_events(home) if kind == "command" else ()
+    place = "" if kind == "no copies" else str(tls)
+    harness.add(unit="app", place=place, created=place, command=command)
+    trust = shutil.copytree(harness.trust, home / "same-trust")
+    rejoin.discard_identity(Mock(paths=paths), "atlas", is_same_mesh=True)
+    shutil.copytree(trust, harness.trust, dirs_exist_ok=True)
+    harness.refuses = True
+    systemd.restarts.clear()
+    harness.renew_due_and_get_error(new_process=True)
+    assert systemd.restarts == []
+    harness.publish_crl(7)
+    detail = harness.renew_due_and_get_error()
+    gets_crl = kind == "copies"
+    assert harness.report.verdict == "waiting"
+    assert (systemd.restarts == ["app"], NO_CRL not in detail) == (gets_crl, gets_crl)
+    if place:
+        assert (
+            (tls / "crl.pem").read_text() == (harness.trust / "crl.pem").read_text()
+        ) == gets_crl
+    if command:
+        assert read_events(home) == ["issued"]
+    harness.refuses = False
+    assert harness.add(unit="app", place=place, created=place, command=command, renew=True) == ""
+
+
+def test_service_that_never_had_a_certificate_gets_no_crl_and_no_reload(harness, systemd, home):
+    harness.refuses = True
+    harness.add(unit="app", place=str(home / "tls"), created=str(home / "tls"))
+    harness.publish_crl(7)
+    assert NO_CRL not in harness.renew_due_and_get_error()
+    assert (systemd.restarts, (home / "tls").exists()) == ([], False)

@@ -1,5 +1,6 @@
 """Prepare a member for `join --again`."""
 
+import contextlib
 import shlex
 
 import msgspec
@@ -8,9 +9,16 @@ from msgspec.structs import replace
 from broker.cli.commands.certificates.service_certs import ServiceFiles
 from broker.cli.commands.node import leave
 from broker.cli.context import CLIContext
-from broker.deploy.service import STATUS_FILE, ServiceStatus, list_configs
+from broker.deploy.service import (
+    LOAD_RECORD_FILE,
+    STATUS_FILE,
+    TRUST_RECORD_FILE,
+    ServiceStatus,
+    list_configs,
+)
 from broker.host.service_files import SERVICES_DIR
 from broker.runtime.files import ensure_private_directory, write_atomic
+from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire.deployments import DeploymentReport
 from broker.wire.problems import ProblemCode
 
@@ -21,16 +29,19 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
     """Leave the mesh, in order to join as `host`.
 
     Servers still present the certificates of the old identity. Within one mesh, their services
-    therefore keep their options, and wait until an operator grants or removes them.
+    therefore keep their options and go on receiving CRLs, until an operator grants or removes them.
     """
     directory = ctx.paths.certificates / SERVICES_DIR
     configs = list_configs(directory) if is_same_mesh else []
     services = [ServiceFiles(host, directory, config.label) for config in configs]
     grants = list(map(_format_grant, services))
+    records = {service.label: _read_trust_records(service) for service in services}
     leave.leave_without_notifying_ca(ctx, keeps_services=bool(services))
     for service, config, grant in zip(services, configs, grants, strict=True):
         ensure_private_directory(ctx.paths.certificates)
         service.submit(replace(config.options, use=None))
+        for name, content in records[service.label].items():
+            write_atomic(service.path / name, content)
         report = DeploymentReport(service.label, "unknown", verdict="waiting", detail=UNGRANTED)
         write_atomic(service.path / STATUS_FILE, msgspec.json.encode(ServiceStatus(report)))
         remove = ctx.format_command(f"cert remove {service.label}")
@@ -40,6 +51,14 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
             f"{grant}; if it no longer runs here: {remove}",
             service.label,
         )
+
+
+def _read_trust_records(service: ServiceFiles) -> dict[str, bytes]:
+    records = {}
+    for name in (TRUST_RECORD_FILE, LOAD_RECORD_FILE):
+        with contextlib.suppress(OSError):
+            records[name] = read_file_in_untrusted_directory(service.path.resolve(), name)
+    return {name: content for name, content in records.items() if content}
 
 
 def _format_grant(service: ServiceFiles) -> str:
