@@ -50,6 +50,9 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
     roster.unenforced_hosts = ()
     for member_id, host in members:
         outdated = list(_iter_outdated(roster, caller, member_id, host, *due))
+        if outdated and (term := _find_term_after_last_report(node, member_id, caller)):
+            later = (position if position[0] > term else (0, 0) for position in due)
+            outdated = list(_iter_outdated(roster, caller, member_id, host, *later))
         if host in consoles:
             outdated.append("admin API")
         if verifiers := "servers" if member_id in silent else " and ".join(outdated):
@@ -94,6 +97,18 @@ def _find_unreported(node: NodeState, members: Iterable[str], term: int, at: Mom
     )
     # A former primary has the revocations of its own term.
     return {one for one in unreported if ledger.get_last_term_as_primary(one) < term}
+
+
+def _find_term_after_last_report(node: NodeState, member_id: str, at: Moment) -> int:
+    """Return the term that an offline host has led since its last heartbeat, or 0.
+
+    A primary sends no heartbeats, so its last one does not show the revocations of that term.
+    """
+    presence = node.presence.get(member_id)
+    if presence is None or not is_offline(node, node.ledger.member(member_id), at.now):
+        return 0
+    term = node.ledger.get_last_term_as_primary(member_id)
+    return term if presence.bundle_term < term else 0
 
 
 def _is_unknown_server(node: NodeState, member_id: str, at: Moment) -> bool:

@@ -14,6 +14,7 @@ from broker.wire.base import Reply
 from broker.wire.deployments import DeploymentReport, DeploymentsView, ListDeployments
 from broker.wire.enforcement import AccessView, ListAccess
 from broker.wire.fact_levels import LOGIN_LEVEL
+from broker.wire.failover import StepDown
 from broker.wire.guests import AuthorizeServiceCertificate, GuestView
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
@@ -258,3 +259,27 @@ def test_restart_does_not_revive_the_services_of_an_offline_host(mesh):
     mesh.run(60_000)
     mesh["atlas"].restart()
     assert get_state(mesh["atlas"]) == "unknown"
+
+
+@pytest.mark.parametrize("is_in_its_term", [True, False])
+def test_lost_primary_is_not_judged_by_a_heartbeat_from_before_its_term(mesh, is_in_its_term):
+    def revoke():
+        request = RevokeMember(host="pi", reason="cessation_of_operation", operator="ann")
+        mesh.primary().ask(Service.CONSOLE, request, Reply)
+        mesh.run(8_000)
+
+    mesh.nominate_standby("birch")
+    for old, new in (("atlas", "birch"), ("birch", "atlas")):
+        mesh.run(8_000)
+        mesh[old].ask(Service.CONSOLE, StepDown("ann", new), Reply)
+        mesh.run(20_000, until=lambda new=new: mesh.is_active_primary(mesh[new]))
+    mesh.run(8_000)
+    if is_in_its_term:
+        revoke()
+    stop_primary_and_await_failover(mesh)
+    if not is_in_its_term:
+        revoke()
+    let_time_pass(mesh, ROUTINE_S)
+    problems = mesh["birch"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    named = [one.subject for one in problems if one.code == ProblemCode.REVOCATION_UNENFORCED]
+    assert named == ([] if is_in_its_term else ["atlas"])
