@@ -2,7 +2,7 @@
 
 import msgspec
 
-from broker.clock import boottime_ms
+from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MemberRow
@@ -68,10 +68,13 @@ def compute_possibly_online_timeout_s(node: NodeState) -> int:
     """Return how many seconds after its last known heartbeat a member may still be online.
 
     Just after a crash, the saved times of members that are online can be `RESAVE_INTERVAL_MS` old.
+    Times that come from a backup get no such allowance.
     """
     timeout_s = compute_heartbeat_timeout_s(node)
-    is_starting = boottime_ms() - node.core.started_ms < timeout_s * 1000
-    return timeout_s * 2 + RESAVE_INTERVAL_MS // 1000 if is_starting else timeout_s
+    if boottime_ms() - node.core.started_ms >= timeout_s * 1000 or node.hold_reason():
+        return timeout_s
+    since_restore_s = wall_clock_s() - (node.restored_at() or 0)
+    return max(timeout_s, min(timeout_s * 2 + RESAVE_INTERVAL_MS // 1000, since_restore_s))
 
 
 def get_last_seen_time(node: NodeState, row: MemberRow, now: UnixSeconds) -> UnixSeconds | None:

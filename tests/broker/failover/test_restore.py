@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.authority.vault import load_ca_key_directory
 from broker.backup.file import read_signed_trailer
-from broker.clock import boottime_ms
+from broker.clock import boottime_ms, wall_clock_s
 from broker.election.inputs import JournalTermAndSequence, PeerObservation
 from broker.election.phases import Phase
 from broker.errors import (
@@ -23,6 +23,7 @@ from broker.errors import (
 from broker.failover import post_restore
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.ledger import Ledger
+from broker.node import presence
 from broker.node.membership import read_membership, write_membership
 from broker.pki.backup_format import SignedHeader, decode_header, encode_trailer
 from broker.pki.bundle import sign_bundle
@@ -767,3 +768,20 @@ def test_polled_revocation_survives_a_restart(make_mesh: MakeMesh) -> None:
     answer_poll_only_at(mesh, atlas, bundle)
     assert mesh.is_active_primary(atlas)
     assert atlas.broker.ledger.member_by_host("dill") is None
+
+
+def test_heartbeat_in_a_recent_backup_does_not_make_a_host_online(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("cedar")
+    mesh.run(70_000)
+    mesh["atlas"].restart()  # saves the heartbeats
+    file = take_backup(mesh["atlas"].broker)
+    mesh["cedar"].down = True
+    mesh.clock.advance(120_000)
+    atlas = restore_node_from_backup(mesh, file, get_recovery_secret(mesh["atlas"]))
+    node = atlas.broker.subsystems.node
+    cedar = node.ledger.member_by_host("cedar")
+    assert node.presence.get(cedar.member_id) is not None
+    assert presence.is_offline(node, cedar, wall_clock_s())
+    run_until_restored_node_is_primary(mesh, atlas)
+    atlas.restart()
+    assert presence.is_offline(atlas.broker.subsystems.node, cedar, wall_clock_s())
