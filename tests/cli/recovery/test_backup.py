@@ -325,6 +325,14 @@ def test_restored_settings_drop_old_directories_and_keep_hooks(home: Path) -> No
     assert prepared.settings.hook[0].command == ("systemctl", "reload", "nginx")
 
 
+@pytest.mark.parametrize(("mesh_port", "expected"), [(0, 8643), (9643, 9643)])
+def test_restore_on_another_address_keeps_the_ports(home: Path, mesh_port, expected) -> None:
+    settings = '[listen]\nenroll = "192.0.2.21:8642"\nmesh = "192.0.2.21:8643"\n'
+    options = NodeOptions("", "127.0.0.1", 0, mesh_port, ())
+    listen = prepare_node_home_for_restore(home / "new", settings, "atlas", options).settings.listen
+    assert (listen.enroll, listen.mesh) == ("127.0.0.1:8642", f"127.0.0.1:{expected}")
+
+
 def test_restore_with_unknown_settings_falls_back_to_queuing_approval_requests(home: Path) -> None:
     """The fallback settings include `approval.decider`, or joins that need approval are denied."""
     options = NodeOptions("", "", 0, 0, ())

@@ -181,7 +181,7 @@ def prepare_node_home_for_restore(
     machine's directories and with `options` applied on top.
     """
     file = home / SETTINGS_FILE
-    overrides = {**options.requested_settings(), ("node", "name"): host}
+    overrides = {**_keep_ports(options, settings).requested_settings(), ("node", "name"): host}
     is_new_file = not file.exists()
     defaults: SettingValues = {}
     if is_new_file:
@@ -198,6 +198,21 @@ def prepare_node_home_for_restore(
     if is_new_file:
         prepared.original_settings = None
     return prepared
+
+
+def _keep_ports(options: NodeOptions, settings: str) -> NodeOptions:
+    """Fill in the backup's ports for `--listen`, because the other hosts still connect to them."""
+    if not options.listen:
+        return options
+    try:
+        listen = parse_settings(parse_toml(settings, "it"), "it").listen
+    except MeshError:
+        return options
+    return msgspec.structs.replace(
+        options,
+        enroll_port=options.enroll_port or split_host_and_port(listen.enroll)[1],
+        mesh_port=options.mesh_port or split_host_and_port(listen.mesh)[1],
+    )
 
 
 def _adapt_restored_settings_to_this_host(
