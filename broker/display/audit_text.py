@@ -225,6 +225,21 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "{source} requested {sans} for its service {host}",
     ),
     ("action.refused", lambda fields: bool(fields.get("subject")), REJECTED_WITH_SUBJECT_TEMPLATE),
+    (
+        "auth.failed",
+        lambda fields: fields["actor"] == "console",
+        "{host} presented an API token that is unknown, revoked or expired",
+    ),
+    (
+        "guest.changed",
+        lambda fields: fields.get("follows_policy") is True,
+        "{label} now follows the policy's lifetime",
+    ),
+    (
+        "guest.changed",
+        lambda fields: fields.get("follows_policy") is False,
+        "{label} was given a lifetime of its own",
+    ),
     ("member.moved", lambda fields: bool(fields.get("holder_key")), MACHINE_KEY_TEMPLATE),
     (
         "member.moved",

@@ -264,7 +264,7 @@ def _apply_revocations_missing_from_journal(
         node, evidence, b"" if crls is None else crls.crl, batch.now
     )
     head = None if node.mesh_view.bundle is None else node.mesh_view.bundle.head
-    reason = "revoked earlier" if head is None else f"revoked by {head.primary} in term {head.term}"
+    reason = "revoked earlier" if head is None else f"revoked earlier, as proven by {head.primary}"
     return revocation_adoption.apply_evidence(node, batch, evidence, reason, batch.now)
 
 

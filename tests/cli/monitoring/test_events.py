@@ -16,7 +16,12 @@ from broker.units import UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView
 from broker.wire.codec import encode_journal_record
 from broker.wire.console_api import DashboardLoginLink
-from broker.wire.facts import AnyFact, MemberEndpointOrKeyChanged
+from broker.wire.facts import (
+    AnyFact,
+    GuestNamesChanged,
+    MemberEndpointOrKeyChanged,
+    PeerCertificateRejected,
+)
 from broker.wire.hash_chain import decode_record_fields_for_display
 from broker.wire.node import NodeEndpoint
 from tests.support.cli.cli_runner import Certmesh
@@ -72,6 +77,26 @@ def test_audit_description_of_member_moved_event_depends_on_what_changed(
         describe_audit_entry(make_audit_log_entry(1, "member.moved", **fields), {ID: "nas"})
         == expected
     )
+
+
+@pytest.mark.parametrize(
+    ("record", "actor", "word"),
+    [
+        (PeerCertificateRejected("10.0.0.9", "", "bad_credential"), "console", "API token"),
+        (PeerCertificateRejected("10.0.0.9", "", "bad_credential"), "gateway", "certificate"),
+        (GuestNamesChanged(ID, "wiki", ("wiki.home",), 60), "ann", "names"),
+        (GuestNamesChanged(ID, "wiki", ("wiki.home",), 60, follows_policy=True), "ann", "policy"),
+        (
+            GuestNamesChanged(ID, "wiki", ("wiki.home",), 60, follows_policy=False),
+            "ann",
+            "lifetime",
+        ),
+    ],
+)
+def test_record_with_several_uses_is_described_by_its_use(record, actor, word) -> None:
+    fields = decode_record_fields_for_display(encode_journal_record(record))
+    entry = make_audit_log_entry(1, record.__struct_config__.tag, **fields)
+    assert word in describe_audit_entry(replace(entry, actor=actor), {})
 
 
 def test_describe_row_distinguishes_acme_client_from_joining_host() -> None:
