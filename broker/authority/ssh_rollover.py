@@ -75,6 +75,11 @@ def describe_old_ssh_ca(node: NodeState, row: RolloverRow) -> str:
         return ""
     if is_ssh_ca_key_revoked(ledger, pin, "host"):
         return ""
+    if ledger.is_ssh_authority_retired(pin):
+        return (
+            "nobody needs the old SSH CA now; end its access: certmesh ssh revoke-ca; on each host "
+            "that still lists it: sudo certmesh ssh enable"
+        )
     return (
         "hosts still accept the old SSH CA; sign users' keys again, then end its access: certmesh "
         "ssh revoke-ca"

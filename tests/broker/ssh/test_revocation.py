@@ -323,6 +323,7 @@ def test_old_ssh_ca_ends_although_a_guest_delays_the_rollover(
         trust = get_trust(mesh["cedar"])
         assert [ca.pin for ca in trust.anchors.authorities] == [mesh.pin]
         assert mesh.status().phase == "switched"
+        assert ("certmesh ssh enable" in mesh.status().ssh) != is_revoked
         # A host that an older release set up has no mesh ID, and may trust only the old CA.
         view = mesh["cedar"].ask(Service.RENEWAL, GetSSHTrust(), SSHTrustView)
         assert SSHSetup("", "", None, {}, old_anchors).belongs_to("", view.list_mesh_pins())
