@@ -20,6 +20,7 @@ from tests.support.workers.fake_mdns import ANNOUNCEMENT, FakeMDNSBackendFactory
 from tests.support.workers.worker_loop_helpers import PIN, get_logged_event_fields
 from workers.failover.mdns import ZeroconfBackend
 from workers.failover.mdns_thread import CLOSE_TIMEOUT_S, MDNSThread
+from workers.shared.mdns import open_zeroconf
 
 
 def make_announcement_for_term(term: int) -> MDNSAnnouncement:
@@ -382,3 +383,11 @@ def send_raw_mdns_packets(*packets: bytes) -> None:
         raw.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
         for packet in packets:
             raw.sendto(packet, ("224.0.0.251", 5353))
+
+
+def test_only_the_expected_error_on_ipv6_loopback_stays_out_of_the_log(caplog) -> None:
+    open_zeroconf(Discovery(interfaces=("127.0.0.1",))).close()
+    for address in ("::1", "fe80::1"):
+        text = f"Error with socket 9 ({(address, 5353, 0, 0)})): %s"
+        logging.getLogger("zeroconf").warning(text, OSError("Network is unreachable"))
+    assert ["fe80::1" in text for text in caplog.messages if "socket 9" in text] == [True]
