@@ -64,8 +64,8 @@ def revoke(
     It ends what is named exactly PERSON or an --also NAME. It asks about each similar name, such as
     phone-alice, but with --yes only lists it. Hosts and services are always only listed.
 
-    Exits with status 3 if access remains or nothing matches, or 8 if an online host does not
-    enforce this yet.
+    Exits with status 3 if access remains or nothing matches, and otherwise with 8 if an online host
+    does not enforce this yet.
     """
     api = ctx.create_api_client()
     view = _list_access(api, person)
