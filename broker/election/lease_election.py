@@ -1,11 +1,11 @@
 """Leader election through a leader lease on a shared PostgreSQL ledger.
 
-No I/O. The lease alone decides who is primary, so there is no caretaker mode, no special case for a
+No I/O. Only the lease makes a node primary, so there is no caretaker mode, no special case for a
 two-node mesh, and no conflict within a term. Messages between nodes locate the primary and request
-planned handovers, but never promote a node. Invariants: this node serves only while no other node
-can hold the lease, measured on its own boot-time clock from before it sent the query. It takes over
-in a term higher than any it has seen. The database checks the lease again in every write
-transaction.
+planned handovers. They also depose a holder, if they show a later term that this database never
+leased. Invariants: this node serves only while no other node can hold the lease, measured on its
+own boot-time clock from before it sent the query. It takes over in a term higher than any it has
+seen. The database checks the lease again in every write transaction.
 """
 
 import msgspec
