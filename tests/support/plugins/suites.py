@@ -39,10 +39,24 @@ NODE_SUITES = {
     "packaging": ("tests/system/packaging/",),
     "containers": ("tests/system/container/",),
 }
-SUITES = ("project", "quick", "smoke", "long", "journeys", *NODE_SUITES, "commands", "soak", "heap")
+LONG = (
+    *(
+        f"tests/broker/{name}/"
+        for name in ("failover", "replication", "health", "status", "roster")
+    ),
+    *(f"tests/broker/{name}/" for name in ("renewal", "enrollment", "guests", "notifications")),
+    *(f"tests/workers/{name}/" for name in ("renewal", "gateway", "enroll")),
+    *("tests/cli/", "tests/models/revocation/", "tests/system/rights/"),
+)
+"""The gate has time for the `long` tests in these places. The others form the suite `extended`."""
+SUITES = (
+    *("project", "quick", "smoke", "long", "journeys"),
+    *(*NODE_SUITES, "commands", "extended", "soak", "heap"),
+)
 PATHS = {
     **NODE_SUITES,
     "project": PROJECT,
+    "long": LONG,
     "heap": NEWER_PYTHON + PROCESS_FAULTS,
     "smoke": ("tests/system/faults/",),
     "journeys": ("tests/system/",),
@@ -54,7 +68,8 @@ FIRST = {
         *("one_service", "everyday_events", "first_day", "recovery_runbook", "with_systemd"),
         *("docker", "failed_deployment", "standby_of_last_release"),
     ),
-    "long": ("dashboard_in_browser", "misbehaving_servers", "console_openapi_conformance"),
+    "long": ("revocation_report", "console_permissions", "cli_as_subprocess"),
+    "extended": ("dashboard_in_browser", "misbehaving_servers", "console_openapi_conformance"),
     "interop": ("revocation_check", "with_systemd", "with_openssh", "enforcement_report"),
     "processes": ("supervision", "seeded_fault_runs", "request_idempotency", "watchdog_supervised"),
     "recovery": ("recovery_runbook", "timer_member", "lost_revocations", "rollover"),
@@ -78,7 +93,9 @@ def choose_suite(path: str, markers: Collection[str]) -> str:
     if "soak" in markers:
         return "soak"
     is_slow = "long" in markers or "faults" in markers
-    return "long" if is_slow and "smoke" not in markers else "quick"
+    if not is_slow or "smoke" in markers:
+        return "quick"
+    return "long" if path.startswith(LONG) else "extended"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
