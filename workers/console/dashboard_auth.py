@@ -12,7 +12,6 @@ in this node's certificate.
 import hashlib
 import re
 import ssl
-from collections import OrderedDict
 from collections.abc import Collection
 from ipaddress import ip_address
 
@@ -36,9 +35,6 @@ from workers.shared.httpserver.routes import BrokerRequester, Caller, RouteScope
 
 TOKEN_PREFIX = "cmt_"
 """A fixed prefix lets secret scanners find leaked tokens in source code and logs."""
-TOKEN_CACHE_MS = 1000
-"""How long a valid token is cached, which is the longest a revocation can be delayed."""
-CACHED_TOKENS_MAX = 256
 _TOKEN = re.compile(TOKEN_PREFIX + r"[A-Za-z0-9_-]{43}")
 _HOST = re.compile(r"(?P<name>\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(?::[0-9]{1,5})?")
 _LOCAL_HOSTS = frozenset({"localhost", "127.0.0.1", "[::1]"})
@@ -101,14 +97,10 @@ def require_scope_for_route(
 
 
 class APITokenAuthenticator:
-    """Authenticates API tokens with the broker and caches valid ones for a second.
-
-    Failures are never cached, so a new token works immediately.
-    """
+    """Authenticates API tokens. Nothing is cached, so a revocation applies at once."""
 
     def __init__(self, broker: BrokerRequester) -> None:
         self._broker = broker
-        self._cache: OrderedDict[str, tuple[Millis, TokenView]] = OrderedDict()
 
     async def __call__(self, caller: Caller, credentials: RequestCredentials) -> Caller:
         """Authenticate the bearer token and return the caller with the token as its operator.
@@ -126,7 +118,8 @@ class APITokenAuthenticator:
                 "this port requires an API token",
                 hint="certmesh token create NAME; send it as `Authorization: Bearer cmt_...`",
             )
-        view = await self._look_up_token(hash_token(credentials.bearer), caller.source)
+        request = AuthenticateAPIToken(hash_token(credentials.bearer), caller.source)
+        view = await self._broker.ask(request, TokenView)
         require_scope_for_route(
             f"token {view.name}", view.scopes, credentials.scope, "certmesh token create NAME"
         )
@@ -136,18 +129,6 @@ class APITokenAuthenticator:
             lacks_admin_scope="admin" not in view.scopes,
             is_token_or_session=True,
         )
-
-    async def _look_up_token(self, token_hash: str, source: str) -> TokenView:
-        now_ms = boottime_ms()
-        fresh_until, view = self._cache.get(token_hash, (Millis(0), None))
-        if view is not None and now_ms < fresh_until:
-            return view
-        self._cache.pop(token_hash, None)
-        view = await self._broker.ask(AuthenticateAPIToken(token_hash, source), TokenView)
-        self._cache[token_hash] = (Millis(now_ms + TOKEN_CACHE_MS), view)
-        while len(self._cache) > CACHED_TOKENS_MAX:
-            self._cache.popitem(last=False)
-        return view
 
 
 def hash_token(token: str) -> str:

@@ -208,28 +208,13 @@ def test_token_cannot_load_dashboard_pages(dashboard_harness: DashboardHarness) 
     assert (response.status_code, "certmesh open" in response.text) == (401, True)
 
 
-@pytest.mark.long
-def test_revoked_token_is_rejected_once_the_cache_entry_expires(
+def test_revoked_token_is_rejected_at_once(
     dashboard_harness: DashboardHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("workers.console.dashboard_auth.boottime_ms", lambda: 0)
     assert dashboard_harness.ask("GET", "/v1/node", TOKENS_BY_SCOPE["read"]).status_code == 200
     del dashboard_harness.good[hash_token(TOKENS_BY_SCOPE["read"])]
-    monkeypatch.setattr("workers.console.dashboard_auth.boottime_ms", lambda: 1001)
     assert dashboard_harness.ask("GET", "/v1/node", TOKENS_BY_SCOPE["read"]).status_code == 401
-
-
-def test_valid_token_is_cached_between_requests(dashboard_harness: DashboardHarness) -> None:
-    with requests.Session() as session:
-        shown = {"Authorization": f"Bearer {TOKENS_BY_SCOPE['read']}"}
-        for _ in range(20):
-            assert (
-                session.get(
-                    f"{dashboard_harness.url}/v1/node", headers=shown, timeout=5
-                ).status_code
-                == 200
-            )
-    assert len(dashboard_harness.broker.received_requests(AuthenticateAPIToken)) < 10
 
 
 def test_rejected_token_is_not_cached(dashboard_harness: DashboardHarness) -> None:
