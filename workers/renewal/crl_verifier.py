@@ -73,9 +73,11 @@ class CRLVerifier:
             self._routine_due_ms = boottime_ms() + ROUTINE_MS
             hooks.record_crl_test(result)
             self._update_is_known()
-        elif (primary := find_primary()) and (live := store.load_live_certificate()):
+        elif primary := find_primary():
+            if (names := hooks.choose_names_to_test(store.load_live_certificate())) is None:
+                return False
             self._was_served_throughout = is_served
-            arguments = (primary, live.sans)
+            arguments = (primary, names)
             self._thread = threading.Thread(target=self._test, args=arguments, daemon=True)
             self._thread.start()
         return False

@@ -35,6 +35,7 @@ from workers.renewal import helper_client, trust_changes
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
 from workers.renewal.logic import CRLTest, FailedStep
+from workers.shared.certificates.versions import LiveCertificate
 
 COMPARE_EVERY_S = 900
 """For files that only the root helper can see. Each comparison starts a process."""
@@ -50,7 +51,8 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
     `crl_digest` identifies the CRL of the last reload. `is_crl_unverified` means that no test has
     shown its revocations to hold, and `crl_test` is the last result. `was_tested_while_served`
-    means that the service has been served ever since a test began.
+    means that the service has been served ever since a test began. `tested_names` are the
+    certificate's names in the last test.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -65,6 +67,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     is_crl_unverified: bool = False
     crl_test: CRLTest = CRLTest()
     was_tested_while_served: bool = False
+    tested_names: tuple[str, ...] = ()
 
 
 class SharedReloads:
@@ -128,6 +131,13 @@ class ServiceHooks(HookSet):
     def has_had_trust_files(self) -> bool:
         return bool(self._read_record())
 
+    def needs_only_copies(self) -> bool:
+        """Return whether the service can get CRLs without a certificate, as after `join --again`.
+
+        Its command could not run then, because that may read the certificate's missing files.
+        """
+        return bool(self._config.place) and not self._config.command and self.has_had_trust_files()
+
     def find_pending_ca_or_crl_change_event(self) -> str:
         """Return `ca_changed` or `crl_changed` if the service has an outdated file, else ""."""
         if not (self._config.place or trust_changes.may_reload(self._config)):
@@ -162,6 +172,13 @@ class ServiceHooks(HookSet):
 
     def record_tested_while_served(self, *, value: bool) -> None:
         self._update_load_record(was_tested_while_served=value)
+
+    def choose_names_to_test(self, live: LiveCertificate | None) -> tuple[str, ...] | None:
+        """Return the names that the service answers to, or None if it cannot be tested now."""
+        if live is not None:
+            self._update_load_record(tested_names=live.sans)
+            return live.sans
+        return (self._read_load_record().tested_names or None) if self.needs_only_copies() else None
 
     def request_crl_reload(self) -> bool:
         """Make a reload due and return True, unless it would take a restart or is forbidden."""

@@ -441,13 +441,8 @@ class ServiceRenewer:
             self._trust.succeed(TRUST_CHECK_MS)
 
     def _can_deliver_trust_files(self) -> bool:
-        """Without a certificate, as after `join --again`, a service may still run on its copies.
-
-        Its command does not run then, because that may read the certificate's missing files.
-        """
-        if self._config.place and not self._config.command and self._hooks.has_had_trust_files():
-            return True
-        return self._deployer.store.load_live_certificate() is not None
+        has_certificate = self._deployer.store.load_live_certificate() is not None
+        return has_certificate or self._hooks.needs_only_copies()
 
     @contextlib.contextmanager
     def _record_errors(self, task: _Task, step: DeploymentStep) -> Iterator[None]:
@@ -539,6 +534,9 @@ class ServiceRenewer:
             is_down, step = record.state == "installed", record.step or "reload"
             yield _Fault("waiting" if is_down else record.state, step, record.detail, is_down)
         hooks = self._hooks
+        crl_fault = _Fault("failed", "reload", hooks.crl_test.fault, fails_crl_test=True)
+        if record is None and crl_fault.text:
+            yield crl_fault  # this matters more than the missing certificate
         if record is None and hooks.has_had_trust_files() and not self._can_deliver_trust_files():
             yield _Fault("waiting", "issue", NO_CRL)
         unissued: DeploymentState = "failed" if record else "waiting"
@@ -552,8 +550,8 @@ class ServiceRenewer:
             )
         if self._check.error:
             yield _Fault("failed", self._check.step, self._check.error)
-        if text := self._hooks.crl_test.fault:
-            yield _Fault("failed", "reload", text, fails_crl_test=True)
+        if record is not None and crl_fault.text:
+            yield crl_fault
         if awaits_more and not self._renewal.error:
             yield _Fault("waiting", "", names_error)
 

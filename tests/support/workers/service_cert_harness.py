@@ -38,7 +38,7 @@ class ServiceCertHarness:
     def __init__(self, paths: Paths, settings: Settings) -> None:
         self._created = create_test_ca(now=wall_clock_s() - DAY_S)
         self._issuer, root = make_issuer_for_ca(self._created), self._created.root
-        self.renew_at = 0.667
+        self.renew_at, self.primary = 0.667, None
         self.others: tuple[str, ...] = ()
         self._make: Callable[[], ServiceCertManager] = lambda: ServiceCertManager(
             paths,
@@ -51,6 +51,7 @@ class ServiceCertHarness:
             ),
             BlockingHookWaiter(),
             MetricsRecorder(),
+            lambda: self.primary,
         )
         self.directory, self.trust = paths.certificates / SERVICES_DIR, paths.trust
         self.directory.mkdir(parents=True)

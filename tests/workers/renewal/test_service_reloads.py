@@ -13,6 +13,7 @@ from broker.deploy import units
 from broker.deploy.service import ServiceCertificateConfig
 from broker.wire.problems import ProblemCode
 from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.polling import eventually
 from tests.support.workers.service_cert_harness import (
     DAY_S,
     ServiceCertHarness,
@@ -20,6 +21,9 @@ from tests.support.workers.service_cert_harness import (
     read_events,
 )
 from tests.support.workers.small_ca import SmallCA
+from workers.renewal import crl_check
+from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.logic import CRLTest
 from workers.renewal.service_renewal import NO_CRL
 
 
@@ -253,18 +257,22 @@ def test_doctor_names_restart_for_a_unit_that_cannot_reload(harness, paths):
     assert "--restart" in finding.hint
 
 
-@pytest.mark.parametrize("kind", ["copies", "command", "no copies"])
-def test_service_that_waits_after_a_rejoin_gets_each_crl_or_says_that_it_does_not(
-    harness, systemd, paths, home, monkeypatch, kind
-):
+def join_again(harness, paths, home, monkeypatch):
     monkeypatch.setattr(rejoin.leave, "stop_node", Mock())
-    tls, command = home / "tls", log_events(home) if kind == "command" else ()
-    place = "" if kind == "no copies" else str(tls)
-    harness.add(unit="app", place=place, created=place, command=command)
     trust = shutil.copytree(harness.trust, home / "same-trust")
     rejoin.discard_identity(Mock(paths=paths), "atlas", is_same_mesh=True)
     shutil.copytree(trust, harness.trust, dirs_exist_ok=True)
     harness.refuses = True
+
+
+@pytest.mark.parametrize("kind", ["copies", "command", "no copies"])
+def test_service_that_waits_after_a_rejoin_gets_each_crl_or_says_that_it_does_not(
+    harness, systemd, paths, home, monkeypatch, kind
+):
+    tls, command = home / "tls", log_events(home) if kind == "command" else ()
+    place = "" if kind == "no copies" else str(tls)
+    harness.add(unit="app", place=place, created=place, command=command)
+    join_again(harness, paths, home, monkeypatch)
     systemd.restarts.clear()
     harness.renew_due_and_get_error(new_process=True)
     assert systemd.restarts == []
@@ -281,6 +289,36 @@ def test_service_that_waits_after_a_rejoin_gets_each_crl_or_says_that_it_does_no
         assert read_events(home) == ["issued"]
     harness.refuses = False
     assert harness.add(unit="app", place=place, created=place, command=command, renew=True) == ""
+
+
+@pytest.mark.usefixtures("systemd")
+def test_service_that_waits_after_a_rejoin_fails_if_it_does_not_load_the_crl(
+    clock, harness, paths, home, monkeypatch
+):
+    def advance_until(condition):
+        def step():
+            clock.advance(60_000)
+            harness.renew_due_and_get_error()
+            return condition()
+
+        eventually(step, within_s=3_600)  # on the fake clock
+
+    readers = ("wiki.home.internal:8443",)
+    probe_service = Mock(return_value=CRLTest("", readers))
+    monkeypatch.setattr(crl_check, "probe_service", probe_service)
+    monkeypatch.setattr(CertificateDeployer, "_probe", lambda *_, **__: [])
+    harness.primary, tls = Mock(), str(home / "tls")
+    harness.add(unit="app", place=tls, created=tls, probes=("tcp://127.0.0.1:8443",))
+    harness.publish_crl(7)
+    advance_until(lambda: probe_service.call_count > 1)
+    join_again(harness, paths, home, monkeypatch)
+    harness.renew_due_and_get_error(new_process=True)
+    probe_service.return_value = CRLTest("has an outdated CRL", readers)
+    harness.publish_crl(7, 8)
+    advance_until(lambda: harness.report.fails_crl_test)
+    assert (harness.report.verdict, probe_service.call_args.args[3]) == ("failed", harness.names)
+    probe_service.return_value = CRLTest("", readers)
+    advance_until(lambda: harness.report.verdict == "waiting")
 
 
 def test_service_that_never_had_a_certificate_gets_no_crl_and_no_reload(harness, systemd, home):
