@@ -5,6 +5,7 @@ gateway is down. The broker is last because the others depend on it. The watchdo
 before the broker so that it applies the broker's new deadline.
 """
 
+import errno
 import re
 import select
 import socket
@@ -110,6 +111,7 @@ def check_listen_addresses_bindable(settings: Settings, previous: Settings | Non
     """Check that every `[listen]` address is usable before any open port is closed.
 
     An open port is taken to be this node's, unless the `previous` settings show that it is not.
+    An address that this machine has lost may stay, so that several can be replaced one at a time.
 
     Raises:
         SettingsError: An address is not this node's already and cannot be bound.
@@ -126,8 +128,12 @@ def check_listen_addresses_bindable(settings: Settings, previous: Settings | Non
         try:
             check_endpoint_can_be_bound(endpoint)
         except (OSError, ValueError, OverflowError) as error:
+            is_lost = isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL
+            if is_lost and previous is not None and endpoint in known:
+                continue
             # Connect only now, because a node that is starting can open its port at any moment.
-            if endpoint.rpartition(":")[2] in own_ports and accepts_tcp_connections(endpoint):
+            may_be_own = not is_lost and endpoint.rpartition(":")[2] in own_ports
+            if may_be_own and accepts_tcp_connections(endpoint):
                 continue
             reason = getattr(error, "strerror", None) or error
             raise SettingsError(

@@ -163,6 +163,15 @@ def test_check_listen_addresses_rejects_address_that_cannot_be_bound() -> None:
         )
 
 
+def test_lost_listen_addresses_can_be_replaced_one_at_a_time() -> None:
+    def listen(enroll):
+        return Settings(listen=ListenSettings(enroll=enroll, mesh="203.0.113.1:7643"))
+
+    check_listen_addresses_bindable(listen("127.0.0.1:0"), listen("203.0.113.1:7642"))
+    with pytest.raises(SettingsError, match=r" 203\.0\.113\.2:7642"):
+        check_listen_addresses_bindable(listen("203.0.113.2:7642"), listen("203.0.113.1:7642"))
+
+
 def test_reload_on_stopped_node_suggests_up_command(paths: Paths, certmesh: Certmesh) -> None:
     assert paths.settings.exists()
     result = certmesh("reload")

@@ -218,6 +218,8 @@ def test_backup_restore_rejects_unavailable_listen_address_before_writing(
     args = ("backup", "restore", str(file), "--kit-file", str(kit), *given)
     done = certmesh(*args)
     assert "--listen ADDRESS" in done.err
+    (problem,) = certmesh(*args, "--dry-run", "--json").body["problems"]
+    assert problem["code"] == "backup.foreign_address"
     assert not (home / "membership.json").exists()
 
 

@@ -13,7 +13,7 @@ from broker.cli.commands.recovery.restore import (
     prepare_node_home_for_restore,
     verify_or_restore_backup,
 )
-from broker.cli.context import CLIContext
+from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.node.home import check_not_enrolled
 from broker.cli.node.options import NodeOptions, add_node_options, pop_node_options
 from broker.cli.options import CommandGroup, pass_session
@@ -189,15 +189,16 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             f"a restore revokes the certificates of the services on {info.host}, which you must "
             f"then add again: {', '.join(steps.service for steps in info.services)}",
         )
-    if args["dry_run"]:
-        _print_backup_info(ctx, "backup-restore", info)
-        return Exit.OK
     for address in find_nonlocal_listen_addresses(info.settings, options):
         ctx.screen.warn(
             ProblemCode.BACKUP_FOREIGN_ADDRESS,
             f"{info.host} listened on {address}, which is not an address of this machine; use "
-            "--listen ADDRESS, or assign that address before running certmesh up",
+            "--listen ADDRESS, or assign that address before running certmesh up. Once restored, "
+            f"you can instead replace it everywhere in {ctx.home / SETTINGS_FILE}",
         )
+    if args["dry_run"]:
+        _print_backup_info(ctx, "backup-restore", info)
+        return Exit.OK
     if names_database(info.settings):
         ctx.screen.print_note(
             "if the PostgreSQL database has survived, start a standby instead of restoring; it has "
