@@ -407,7 +407,7 @@ def _build_rollover_view(
         detail=detail or progress,
         outside=_describe_impact_on_external_clients(authority, row),
         ssh_away=ssh_away[: phases.HOSTS_IN_STATUS_MAX],
-        ssh=ssh_rollover.describe_old_ssh_ca(authority.node, row),
+        ssh=ssh_rollover.describe_next_step(authority.node, row),
         cut_off=_describe_clients_of_earlier_root(authority, row, now),
     )
 

@@ -68,12 +68,17 @@ def _is_ready_for_ca(node: NodeState, member_id: str, pin: str, now: int) -> boo
     return not any(r.is_valid(now) for r in node.ledger.list_ssh_certificates_of_holder(member_id))
 
 
-def describe_old_ssh_ca(node: NodeState, row: RolloverRow) -> str:
-    """After the switch, say how to end the old SSH CA's access; "" if it has none."""
+def describe_next_step(node: NodeState, row: RolloverRow) -> str:
+    """Say what the operator must still do about SSH, apart from the hosts that `finish` awaits."""
     ledger, pin = node.ledger, row.retiring_pin
-    if row.phase != "switched" or pin not in ledger.list_ssh_authorities():
+    if pin not in ledger.list_ssh_authorities():
         return ""
-    if is_ssh_ca_key_revoked(ledger, pin, "host"):
+    if row.phase == "trusting":
+        return (
+            "before the switch, give laptops and other SSH clients without a node the output of: "
+            "certmesh ssh export known-hosts; for such servers: certmesh ssh export user-ca"
+        )
+    if row.phase != "switched" or is_ssh_ca_key_revoked(ledger, pin, "host"):
         return ""
     if ledger.is_ssh_authority_retired(pin):
         return (

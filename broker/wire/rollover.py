@@ -92,7 +92,7 @@ class RolloverView(Reply, frozen=True, tag="rollover-view"):
     `lacking` lists online members that do not trust the next root yet or, after the switch, still
     serve a certificate from the old CA. `away` lists offline members. `outside` describes the
     effect on clients that are not members. `ssh_away` are the offline SSH hosts that `finish` waits
-    for, and `ssh` says what remains to be done about the old SSH CA. `cut_off` warns of clients
+    for, and `ssh` says what remains to be done about SSH trust. `cut_off` warns of clients
     that still rely on an earlier rollover's cross-certificate.
     """
 

@@ -310,6 +310,7 @@ def test_old_ssh_ca_ends_although_a_guest_delays_the_rollover(
         mesh.renewing = True
         mesh.start()
         mesh.run(30_000)
+        assert "certmesh ssh export known-hosts" in mesh.status().ssh
         mesh.finish()
         mesh.run(5_000)
         assert len(get_trust(mesh["cedar"]).anchors.authorities) == 2
