@@ -106,7 +106,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "acme.refused": "an ACME client failed validation for {name}: {detail}",
     }
 )
-MACHINE_KEY_TEMPLATE = "{member} registered its key holder identity key"
+MACHINE_KEY_TEMPLATE = "{member} registered its identity key as a key holder"
 """For a `member.moved` row that records a machine key instead of new addresses."""
 CA_RENEWED_TEMPLATE = "{member} switched to the renewed CA certificate"
 """For a `member.moved` row that records a renewed CA certificate instead of new addresses."""

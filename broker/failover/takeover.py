@@ -263,9 +263,7 @@ def _apply_revocations_missing_from_journal(
     revocation_adoption.add_local_evidence(
         node, evidence, b"" if crls is None else crls.crl, batch.now
     )
-    head = None if node.mesh_view.bundle is None else node.mesh_view.bundle.head
-    reason = "revoked earlier" if head is None else f"revoked earlier, as proven by {head.primary}"
-    return revocation_adoption.apply_evidence(node, batch, evidence, reason, batch.now)
+    return revocation_adoption.apply_evidence(node, batch, evidence, "revoked earlier", batch.now)
 
 
 def journal_end_of_caretaker_mode(

@@ -62,7 +62,7 @@ def test_describe_row_distinguishes_san_change_from_rename() -> None:
     ("changed", "expected"),
     [
         ({}, "the addresses of nas changed"),
-        ({"holder_key": "ab"}, "nas registered its key holder identity key"),
+        ({"holder_key": "ab"}, "nas registered its identity key as a key holder"),
         ({"issuing": b"der"}, "nas switched to the renewed CA certificate"),
     ],
 )
