@@ -1,5 +1,7 @@
 """Publish the SSH CA keys, sign with them, and journal revocations."""
 
+from msgspec.structs import replace
+
 from broker.authority import issue, ssh_trust
 from broker.authority.bundle import get_or_sign_trust_bundle
 from broker.authority.revocation import record_revocation
@@ -38,9 +40,13 @@ def get_ssh_trust_view(
     subject = format_subject(membership.mesh_id, roster.node.host) if membership else ""
     if bundle is None:
         return SSHTrustView(trust, "", 0, 0, subject)
-    return SSHTrustView(
+    view = SSHTrustView(
         trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject, bundle.ssh_pins
     )
+    if not (pins := view.list_replaced_pins()) or roster.ledger.is_offline:
+        return view
+    published = roster.ledger.list_ssh_authorities()
+    return replace(view, replaced=tuple(published[pin] for pin in pins if pin in published))
 
 
 def prepare_ssh_ca_for_signing(

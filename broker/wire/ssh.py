@@ -30,7 +30,8 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     """This node's SSH trust data, with the pin and version of its bundle (empty and 0 if none).
 
     `proof_subject` is what this node's host keys sign to prove that they are its own.
-    `ssh_pins` names the mesh's CAs that have had SSH keys, including replaced ones.
+    `ssh_pins` names the mesh's CAs that have had SSH keys, including replaced ones. `replaced` has
+    the keys of those that hosts no longer trust. Only a key holder knows them.
     """
 
     trust: ssh_trust.SSHTrust
@@ -39,6 +40,12 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     bundle_sequence: ids.Sequence
     proof_subject: ids.Text = ""
     ssh_pins: tuple[ids.Hex, ...] = ()
+    replaced: tuple[ssh_trust.SSHAuthority, ...] = ()
+
+    def list_replaced_pins(self) -> list[str]:
+        """Return the pins of the CAs that have had SSH keys, and that hosts no longer trust."""
+        trusted = {self.pin, *(ca.pin for ca in self.trust.anchors.authorities)}
+        return [pin for pin in self.ssh_pins if pin not in trusted]
 
     def list_mesh_pins(self) -> set[str]:
         """Return the pins of all CAs, current or replaced, that are known to be this mesh's."""

@@ -8,7 +8,7 @@ import struct
 from collections.abc import Iterable, Iterator
 
 from broker.wire.hostname import is_dns_name
-from broker.wire.ssh_trust import SSHAnchors, SSHRevocations
+from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHRevocations
 
 # From OpenSSH's PROTOCOL.krl.
 KRL_MAGIC = b"SSHKRL\n\0"
@@ -134,6 +134,14 @@ def format_known_hosts(anchors: SSHAnchors, ports: Iterable[int] = ()) -> str:
         f"certmesh-{ca.pin[:16]}\n"
         for ca in anchors.authorities
         for patterns in (*plain, *others)
+    )
+
+
+def format_revoked_host_cas(replaced: Iterable[SSHAuthority]) -> str:
+    """Return the `known_hosts` lines that override the trust in these CAs' earlier lines."""
+    return "".join(
+        f"@revoked * {format_ssh_ca_public_key(ca.host_ca)} certmesh-{ca.pin[:16]}\n"
+        for ca in replaced
     )
 
 

@@ -315,6 +315,7 @@ def test_old_ssh_ca_ends_although_a_guest_delays_the_rollover(
         mesh.run(5_000)
         assert len(get_trust(mesh["cedar"]).anchors.authorities) == 2
         assert "revoke-ca" in mesh.status().ssh
+        assert atlas.ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView).replaced == ()
         if is_revoked:
             assert revoke_ca(atlas).holders == ("alice",)
             assert (revoke_ca(atlas).revocation.already, mesh.status().ssh) == (True, "")
@@ -327,6 +328,9 @@ def test_old_ssh_ca_ends_although_a_guest_delays_the_rollover(
         assert ("certmesh ssh enable" in mesh.status().ssh) != is_revoked
         # A host that an older release set up has no mesh ID, and may trust only the old CA.
         view = mesh["cedar"].ask(Service.RENEWAL, GetSSHTrust(), SSHTrustView)
+        assert view.list_replaced_pins() == [old_anchors.authorities[0].pin]
+        known = atlas.ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView)
+        assert known.replaced == old_anchors.authorities
         assert SSHSetup("", "", None, {}, old_anchors).belongs_to("", view.list_mesh_pins())
         assert query(trust.users, old, sign_user(atlas, "alice", key).certificate) == [
             is_revoked,

@@ -16,7 +16,7 @@ from broker.wire.ssh import (
     SSHRevocationAnswer,
     SSHTrustView,
 )
-from broker.wire.ssh_formats import encode_krl
+from broker.wire.ssh_formats import encode_krl, format_ssh_ca_public_key
 from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHHostReport, SSHRevocations, SSHTrust
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
@@ -104,6 +104,26 @@ def test_export_writes_a_valid_list_without_ca_keys_and_keeps_the_file_on_error(
     assert certmesh("ssh", "export", "user-krl", "-o", str(file)).status == 0
     assert certmesh("ssh", "export", "user-ca", "-o", str(file)).status != 0
     assert file.read_bytes() == encode_krl(trust.users)
+
+
+@pytest.mark.parametrize("what", ["known-hosts", "user-ca"])
+@pytest.mark.parametrize("is_key_holder", [True, False])
+def test_export_overrides_a_replaced_ca_or_names_its_lines(
+    console, certmesh, tmp_path, what, is_key_holder
+):
+    old, new = SSHAuthority("aa", "ab" * 32, "cd" * 32), SSHAuthority("bb", "12" * 32, "34" * 32)
+    trust, file = SSHTrust(SSHAnchors((new,))), tmp_path / "keys"
+    view = SSHTrustView(trust, "bb", 1, 1, "", ("aa", "bb"), (old,) * is_key_holder)
+    console.answer("GET", "/v1/ssh/trust", view)
+    for _ in range(2):  # the second replaces the file without a question
+        done = certmesh("ssh", "export", what, "-o", str(file))
+        assert done.status == 0
+    is_overridden = is_key_holder and what == "known-hosts"
+    line = f"@revoked * {format_ssh_ca_public_key(old.host_ca)} certmesh-aa"
+    assert [one for one in file.read_text().splitlines() if "@revoked" in one] == [
+        line
+    ] * is_overridden
+    assert ("certmesh-aa" in done.err) != is_overridden
 
 
 def test_export_adds_known_hosts_patterns_for_another_port(

@@ -163,8 +163,9 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
             "this mesh has not published its SSH CA keys yet",
             hint=f"sign a user's key, or on a host: {openssh.ENABLE_HINT}",
         )
+    revoked = ssh_formats.format_revoked_host_cas(view.replaced)
     content = {
-        "known-hosts": ssh_formats.format_known_hosts(trust.anchors, ports).encode(),
+        "known-hosts": (ssh_formats.format_known_hosts(trust.anchors, ports) + revoked).encode(),
         "user-ca": ssh_formats.format_trusted_user_ca_keys(trust.anchors).encode(),
         "host-krl": ssh_formats.encode_krl(trust.hosts),
         "user-krl": ssh_formats.encode_krl(trust.users),
@@ -178,6 +179,13 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
             "ssh may then report a changed key for a host that it knows only by an ECDSA or RSA "
             "key; first connect to each with `ssh -o UpdateHostKeys=yes HOST`"
         )
+    overridden = {ca.pin for ca in view.replaced if what == "known-hosts"}
+    for pin in () if is_krl else view.list_replaced_pins():
+        if pin not in overridden:
+            ctx.screen.print_note(
+                f"on that machine, delete any lines that end in certmesh-{pin[:16]}: they trust "
+                "a replaced CA"
+            )
     if output not in {"", "-"}:
         path = user_files.expand_user_path(output)
         _confirm_loss_of_keys(ctx, path)
