@@ -57,8 +57,8 @@ _STEP_ERRORS: dict[tuple[RolloverPhase, RolloverStep], tuple[str, str]] = {
         "finish or abort it first; to see its progress, run: certmesh ca rollover status",
     ),
     ("switched", RolloverStep.START): (
-        "the previous rollover is not complete: hosts still use certificates from the old CA",
-        "renew or revoke those hosts first; to list them, run: certmesh ca rollover status",
+        "the previous rollover is not complete: certificates from the old CA are still in use",
+        "renew or revoke them first; to list them, run: certmesh ca rollover status",
     ),
     ("switched", RolloverStep.FINISH): (
         "the new CA is already active",

@@ -208,6 +208,11 @@ def abort(ctx: CLIContext) -> int:
     ctx.confirm("Cancel the rollover and destroy the new CA's keys?")
     api = ctx.create_api_client(STEP_TIMEOUT_MS)
     result = ctx.unless_done(lambda: api.call(AbortRollover()))
+    if result and not ctx.json:
+        ctx.screen.print_note(
+            "remove the canceled CA wherever you have installed it: its root from browsers and "
+            "other clients, and its SSH keys from machines without a node"
+        )
     return _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
 
 
