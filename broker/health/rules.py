@@ -338,6 +338,7 @@ COMMAND_WARNINGS = frozenset(
         Code.SSH_ACCESS_CHANGES,
         Code.SSH_CA_IN_USE,
         Code.SSH_CLIENT_ALGORITHMS,
+        Code.SSH_EXPORT_OUTDATED,
         Code.SSH_HOSTS_STRANDED,
         Code.SSH_KEYS_NOT_REVOKED,
         Code.SSH_LABEL_NOT_REVOKED,

@@ -14,6 +14,8 @@ from broker.core.handler import handler
 from broker.errors import ConflictError
 from broker.ledger.ssh import SSHCertificateRow
 from broker.node import standby_levels
+from broker.node.presence import compute_heartbeat_timeout_s
+from broker.node.state import NodeState
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
@@ -22,6 +24,7 @@ from broker.wire import facts_ssh
 from broker.wire.events import BundleChanged, WorkAvailable
 from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.ids import Service
+from broker.wire.roster import TrustBundleContents
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHUsage
 
@@ -43,10 +46,27 @@ def get_ssh_trust_view(
     view = SSHTrustView(
         trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject, bundle.ssh_pins
     )
+    view = replace(view, doubt=_find_doubt(roster.node, bundle, caller))
     if not (pins := view.list_replaced_pins()) or roster.ledger.is_offline:
         return view
     published = roster.ledger.list_ssh_authorities()
     return replace(view, replaced=tuple(published[pin] for pin in pins if pin in published))
+
+
+def _find_doubt(node: NodeState, bundle: TrustBundleContents, caller: Caller) -> str:
+    """Return why the primary may have a newer bundle than this one, or ""."""
+    if node.get_membership_rejection_reason():
+        return "the mesh no longer accepts this host"
+    if node.is_active_primary:
+        return ""
+    if (primary := node.get_remote_primary_endpoint()) is None:
+        return "this host knows of no primary"
+    view = node.mesh_view
+    silent_s = (caller.now_ms - view.answered_ms.get(primary.host, caller.now_ms)) // 1000
+    if view.unanswered.get(primary.host, 0) > 1 or silent_s > compute_heartbeat_timeout_s(node):
+        return f"the primary {primary.host} does not answer this host"
+    is_behind = view.bundle_wanted > (bundle.head.term, bundle.bundle_sequence)
+    return "this host has not fetched the newest trust bundle" if is_behind else ""
 
 
 def prepare_ssh_ca_for_signing(

@@ -412,6 +412,8 @@ class ProblemCode(StrEnum):
     """Certificates in use were signed by the SSH CA that is being revoked."""
     SSH_CLIENT_ALGORITHMS = "ssh.client_algorithms"
     """The SSH client's settings exclude the mesh's host certificates."""
+    SSH_EXPORT_OUTDATED = "ssh.export_outdated"
+    """The exported SSH keys or list may lack the newest changes."""
     SSH_HOST_SETUP = "ssh.host_setup"
     """The SSH setup of a host needs attention."""
     SSH_HOSTS_STRANDED = "ssh.hosts_stranded"

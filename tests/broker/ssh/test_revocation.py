@@ -15,7 +15,9 @@ from broker.core.caller import Tick
 from broker.errors import ConflictError, NotFoundError
 from broker.host.openssh import SSHSetup
 from broker.roster.revocation_warnings import GRACE_S, iter_enforcement_warnings
+from broker.wire.base import Reply
 from broker.wire.fact_levels import SSH_LEVEL
+from broker.wire.failover import RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
 from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
@@ -357,3 +359,30 @@ def test_rollover_waits_for_an_offline_ssh_host_unless_forced(home: Path) -> Non
             with pytest.raises(ConflictError, match="SSH on nas"):
                 mesh.finish(dry_run=dry_run)
         assert mesh.finish(force=True).phase == "switched"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("host", ["birch", "cedar"])
+@pytest.mark.parametrize("fault", ["cut off", "revoked"])
+def test_host_that_misses_revocations_doubts_its_own_lists(make_mesh: MakeMesh, host, fault):
+    def get_doubt(name):
+        return mesh[name].ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView).doubt
+
+    mesh = make_mesh("birch", "cedar")
+    mesh.nominate_standby("birch")
+    sign_user(mesh["atlas"], "alice", make_ssh_public_key())
+    mesh.run(8_000)
+    assert list(map(get_doubt, mesh.nodes)) == ["", "", ""]
+    if fault == "revoked":
+        if host == "birch":
+            mesh["atlas"].ask(Service.CONSOLE, RemoveStandby(host, "ann"), Reply)
+        request = RevokeMember(host=host, reason="stolen", operator="ann")
+        mesh["atlas"].ask(Service.CONSOLE, request, Reply)
+    else:
+        mesh.partition(host, "atlas")
+    mesh.run(15_000, until=lambda: get_doubt(host))
+    assert get_doubt(host)
+    assert get_doubt("atlas") == ""
+    if fault == "cut off":
+        mesh.cuts.clear()
+        mesh.run(15_000, until=lambda: not get_doubt(host))

@@ -126,6 +126,15 @@ def test_export_overrides_a_replaced_ca_or_names_its_lines(
     assert ("certmesh-aa" in done.err) != is_overridden
 
 
+@pytest.mark.parametrize("what", ["known-hosts", "user-ca", "host-krl", "user-krl"])
+def test_export_that_may_be_outdated_warns_and_exits_with_3(console, certmesh, what):
+    trust = SSHTrust(SSHAnchors((SSHAuthority("aa", "ab" * 32, "cd" * 32),)))
+    console.answer("GET", "/v1/ssh/trust", SSHTrustView(trust, "aa", 1, 1, doubt="cut off"))
+    done = certmesh("ssh", "export", what, "--json")
+    assert (done.status, bool(done.body["base64"])) == (3, True)
+    assert [one["code"] for one in done.body["problems"]] == ["ssh.export_outdated"]
+
+
 def test_export_adds_known_hosts_patterns_for_another_port(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:

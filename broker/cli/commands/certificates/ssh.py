@@ -150,7 +150,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
     """Print the CA keys or a revocation list, for a machine without a node.
 
     Prefer -o to a redirection: a failure would leave the file empty, and sshd refuses every key
-    while its revocation list is.
+    while its revocation list is. Exits with status 3 if this host's copy may be out of date.
     """
     if ports and what != "known-hosts":
         raise click.UsageError("--port applies only to known-hosts")
@@ -162,6 +162,12 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
         raise NotFoundError(
             "this mesh has not published its SSH CA keys yet",
             hint=f"sign a user's key, or on a host: {openssh.ENABLE_HINT}",
+        )
+    if view.doubt:
+        ctx.screen.warn(
+            ProblemCode.SSH_EXPORT_OUTDATED,
+            f"{view.doubt}, so this export may admit revoked keys or refuse new certificates; "
+            f"on the primary: certmesh ssh export {what}",
         )
     revoked = ssh_formats.format_revoked_host_cas(view.replaced)
     content = {
@@ -198,7 +204,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
         ctx.screen.print_json(
             "ssh-export", {"what": what, "base64": base64.b64encode(content).decode()}
         )
-    return Exit.OK
+    return Exit.ATTENTION if view.doubt else Exit.OK
 
 
 def _confirm_loss_of_keys(ctx: CLIContext, path: Path) -> None:

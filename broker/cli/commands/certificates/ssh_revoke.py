@@ -223,10 +223,11 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
             ctx.screen.line(f"{verb} the SSH CA key {fingerprint}")
         if not dry_run:
             ctx.screen.print_note("open sessions are not ended")
-            exports = (ctx.format_command(f"ssh export {w}") for w in ("known-hosts", "user-krl"))
+            kinds = ("known-hosts", "host-krl -o FILE", "user-krl -o FILE")
+            exports = (ctx.format_command(f"ssh export {kind}") for kind in kinds)
             ctx.screen.print_note(
                 "laptops and other machines without a node still trust these keys; give clients "
-                "the output of `{}`, and servers that of `{} -o FILE`".format(*exports)
+                "the output of `{}` and `{}`, and servers that of `{}`".format(*exports)
             )
     report = enforcement.Report(ctx)
     if not dry_run:
