@@ -16,6 +16,8 @@ from broker.election.inputs import ElectionConfig, ElectionInputs, Leader, Persi
 from broker.units import Millis
 
 LEASE_QUERY_INTERVAL_MS = 1_000
+RESERVED_MS_MIN = 3 * LEASE_QUERY_INTERVAL_MS
+"""The least time that a released lease is left to the successor, who sees it only at a query."""
 CAUSE_UNACKNOWLEDGED_PROMOTION = (
     "an earlier promotion was committed, but the database did not acknowledge it"
 )
@@ -213,7 +215,8 @@ class LeasedElection(election.Election):
         is_successor = lease.successor == self.host
         if blocker := inputs.held or inputs.unready:
             return blocker
-        if lease.successor and not is_successor and -lease.left_ms < self.config.timing.stagger_ms:
+        reserved_ms = max(self.config.timing.stagger_ms, RESERVED_MS_MIN)
+        if lease.successor and not is_successor and -lease.left_ms < reserved_ms:
             return f"{lease.successor} was asked to take over"
         if self.config.mode == "manual" and not (
             is_successor or self.is_promotion_requested(now_ms)

@@ -10,7 +10,7 @@ from broker.election.inputs import (
     PeerObservation,
     PersistedElectionState,
 )
-from broker.election.lease_election import LeasedElection, LeaseStatus
+from broker.election.lease_election import LEASE_QUERY_INTERVAL_MS, LeasedElection, LeaseStatus
 from broker.election.phases import (
     FollowPrimaryEffect,
     Phase,
@@ -198,6 +198,14 @@ def test_other_standbys_briefly_leave_a_free_leader_lease_to_the_named_successor
         isinstance(effect, PromoteEffect)
         for effect in birch.tick(INPUTS, get_clock_reading_after_start(10_000))
     )
+
+
+def test_short_stagger_still_lets_the_successor_see_the_free_lease() -> None:
+    election = standby(config=ElectionConfig(replace(CONFIG.timing, stagger_ms=1_000)))
+    now_ms = get_clock_reading_after_start(0)
+    left = LeaseStatus("atlas", 1, -LEASE_QUERY_INTERVAL_MS - 20, is_free=True, successor="cedar")
+    election.record_lease_query_result(left, now_ms)
+    assert not any(isinstance(effect, PromoteEffect) for effect in election.tick(INPUTS, now_ms))
 
 
 def test_manual_mode_takes_a_free_leader_lease_only_on_operator_request() -> None:
