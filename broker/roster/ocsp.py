@@ -46,7 +46,7 @@ def get_ocsp_response(
         return OCSPReply(refusal="unknown-issuer")
     issuer = _find_unlocked_issuer(authority, request)
     revoked_at = _find_revocation_time(authority, request.serial, caller.now)
-    refusal = _find_doubt(roster, caller) if revoked_at is None else ""
+    refusal = find_doubt(roster, caller) if revoked_at is None else ""
     if issuer is not None and not refusal:
         return OCSPReply(ocsp.sign_response(issuer, request, revoked_at, caller.now))
     primary = node.get_remote_primary_endpoint() if node.role == "standby" else None
@@ -65,7 +65,7 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
             f"revocation; start that host, or if it is gone: certmesh member revoke {silent[0]}",
             silent[0],
         )
-    elif not roster.ledger.is_shared and _find_doubt(roster, caller) == "isolated":
+    elif not roster.ledger.is_shared and find_doubt(roster, caller) == "isolated":
         command = "standby promote" if election.phase is Phase.CARETAKING else "member revoke HOST"
         yield Problem(
             ProblemCode.OCSP_ISOLATED,
@@ -74,7 +74,7 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
         )
 
 
-def _find_doubt(roster: RosterState, caller: Moment) -> OCSPRefusal:
+def find_doubt(roster: RosterState, caller: Moment) -> OCSPRefusal:
     """Return why this node may be unaware of a revocation, or "" if it can say `good`."""
     node, election = roster.node, roster.node.election
     if node.hold_reason():

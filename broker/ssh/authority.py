@@ -15,10 +15,10 @@ from broker.errors import ConflictError
 from broker.ledger.ssh import SSHCertificateRow
 from broker.node import standby_levels
 from broker.node.presence import compute_heartbeat_timeout_s
-from broker.node.state import NodeState
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
+from broker.roster import ocsp
 from broker.roster.state import RosterState
 from broker.wire import facts_ssh
 from broker.wire.events import BundleChanged, WorkAvailable
@@ -30,6 +30,10 @@ from broker.wire.ssh_trust import RevokedSSHSerial, SSHAuthority, SSHUsage
 
 ACTOR = "broker"
 SERIAL_BYTES = 8
+_PRIMARY_DOUBTS = {
+    "isolated": "another key holder may be the primary too",
+    "recovering": "other hosts may know of revocations that this primary lacks",
+}
 
 
 @handler(by=frozenset({Service.CONSOLE, Service.RENEWAL, Service.ROSTER_SYNC}))
@@ -46,25 +50,28 @@ def get_ssh_trust_view(
     view = SSHTrustView(
         trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject, bundle.ssh_pins
     )
-    view = replace(view, doubt=_find_doubt(roster.node, bundle, caller))
+    view = replace(view, doubt=_find_doubt(roster, bundle, caller))
     if not (pins := view.list_replaced_pins()) or roster.ledger.is_offline:
         return view
     published = roster.ledger.list_ssh_authorities()
     return replace(view, replaced=tuple(published[pin] for pin in pins if pin in published))
 
 
-def _find_doubt(node: NodeState, bundle: TrustBundleContents, caller: Caller) -> str:
-    """Return why the primary may have a newer bundle than this one, or ""."""
+def _find_doubt(roster: RosterState, bundle: TrustBundleContents, caller: Caller) -> str:
+    """Return why another host may have a newer bundle than this one, or ""."""
+    node = roster.node
     if node.get_membership_rejection_reason():
         return "the mesh no longer accepts this host"
     if node.is_active_primary:
-        return ""
+        return _PRIMARY_DOUBTS.get(ocsp.find_doubt(roster, caller), "")
     if (primary := node.get_remote_primary_endpoint()) is None:
         return "this host knows of no primary"
     view = node.mesh_view
-    silent_s = (caller.now_ms - view.answered_ms.get(primary.host, caller.now_ms)) // 1000
-    if view.unanswered.get(primary.host, 0) > 1 or silent_s > compute_heartbeat_timeout_s(node):
-        return f"the primary {primary.host} does not answer this host"
+    recent_ms = max(node.core.started_ms, caller.now_ms - compute_heartbeat_timeout_s(node) * 1000)
+    # One heartbeat may be on its way, but the first after a start proves nothing until answered.
+    has_missed = view.unanswered.get(primary.host, 0) > int(recent_ms > node.core.started_ms)
+    if has_missed or view.answered_ms.get(primary.host, -1) < recent_ms:
+        return f"the primary {primary.host} has not answered this host recently"
     is_behind = view.bundle_wanted > (bundle.head.term, bundle.bundle_sequence)
     return "this host has not fetched the newest trust bundle" if is_behind else ""
 

@@ -2,6 +2,7 @@
 
 import subprocess
 from collections.abc import Callable
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -362,8 +363,10 @@ def test_rollover_waits_for_an_offline_ssh_host_unless_forced(home: Path) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("host", ["birch", "cedar"])
-@pytest.mark.parametrize("fault", ["cut off", "revoked"])
+@pytest.mark.parametrize(
+    ("host", "fault"),
+    [*product(("birch", "cedar"), ("cut off", "restarted", "revoked")), ("atlas", "cut off")],
+)
 def test_host_that_misses_revocations_doubts_its_own_lists(make_mesh: MakeMesh, host, fault):
     def get_doubt(name):
         return mesh[name].ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView).doubt
@@ -371,7 +374,7 @@ def test_host_that_misses_revocations_doubts_its_own_lists(make_mesh: MakeMesh, 
     mesh = make_mesh("birch", "cedar")
     mesh.nominate_standby("birch")
     sign_user(mesh["atlas"], "alice", make_ssh_public_key())
-    mesh.run(8_000)
+    mesh.run(20_000)
     assert list(map(get_doubt, mesh.nodes)) == ["", "", ""]
     if fault == "revoked":
         if host == "birch":
@@ -379,10 +382,14 @@ def test_host_that_misses_revocations_doubts_its_own_lists(make_mesh: MakeMesh, 
         request = RevokeMember(host=host, reason="stolen", operator="ann")
         mesh["atlas"].ask(Service.CONSOLE, request, Reply)
     else:
-        mesh.partition(host, "atlas")
-    mesh.run(15_000, until=lambda: get_doubt(host))
+        for other in mesh.nodes.keys() - {host}:
+            mesh.partition(host, other)
+    if fault == "restarted":
+        mesh[host].restart()
+    else:
+        mesh.run(20_000, until=lambda: get_doubt(host))
     assert get_doubt(host)
-    assert get_doubt("atlas") == ""
-    if fault == "cut off":
+    assert host == "atlas" or get_doubt("atlas") == ""
+    if fault != "revoked":
         mesh.cuts.clear()
-        mesh.run(15_000, until=lambda: not get_doubt(host))
+        mesh.run(30_000, until=lambda: not get_doubt(host))

@@ -167,7 +167,8 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
         ctx.screen.warn(
             ProblemCode.SSH_EXPORT_OUTDATED,
             f"{view.doubt}, so this export may admit revoked keys or refuse new certificates; "
-            f"on the primary: certmesh ssh export {what}",
+            "repeat it on the primary once the hosts are in contact; see: "
+            + ctx.format_command("status"),
         )
     revoked = ssh_formats.format_revoked_host_cas(view.replaced)
     content = {
