@@ -191,6 +191,16 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
         else ()
     )
     for host in missing[-UNKNOWN_HOSTS_SHOWN:]:
+        if peer_auth.has_lost_renewal(health.node, host):
+            yield Finding(
+                ProblemCode.MEMBER_UNKNOWN,
+                f"{host} is rejected and gets no revocations, because a failover or a restore has "
+                "lost its latest renewal",
+                host,
+                remedy="start the former primary, or re-enroll the host: certmesh invite create "
+                f"{host} --rejoin",
+            )
+            continue
         if health.ledger.member_by_host(host):
             yield Finding(
                 ProblemCode.MEMBER_UNKNOWN,

@@ -138,7 +138,9 @@ def audit_rejection(
     if not node.is_active_primary:
         return
     known = node.ledger.member(peer.member_id) or node.ledger.get_guest(peer.member_id)
-    if code is errors.ErrorCode.NOT_A_MEMBER and known is None:
+    if code is errors.ErrorCode.NOT_A_MEMBER and (
+        known is None or find_member_for_cert_not_in_roster(node, caller, peer)
+    ):
         _record_missing_from_roster(node, caller, peer)
     if not node.core.error_throttle.allow(
         (peer.serial, code), caller.now_ms, REJECTION_AUDIT_INTERVAL_MS
@@ -167,15 +169,25 @@ def list_missing_from_roster(node: NodeState, now: int) -> tuple[str, ...]:
     """Return the hosts that recently connected with a certificate missing from the roster.
 
     The most recent is last. Hosts that a split-brain merge has since added, even as revoked, are
-    omitted. So is one whose name has joined again, unless it has called since.
+    omitted. So is one whose name has joined again, unless it has called since. These hosts are
+    online, but get no revocations.
     """
     return tuple(
         host
         for host, (member_id, at) in node.unknown_peers.items()
         if now - at < UNKNOWN_PEER_TTL_S
         and ((owner := node.ledger.member_by_host(host)) is None or owner.joined_at < at)
-        and node.ledger.member(member_id) is None
+        and (node.ledger.member(member_id) is None or has_lost_renewal(node, host))
     )
+
+
+def has_lost_renewal(node: NodeState, host: str) -> bool:
+    """Return whether a member last called with a certificate that a failover or restore lost."""
+    member_id, at = node.unknown_peers.get(host, ("", 0))
+    member, presence = node.ledger.member(member_id), node.presence.get(member_id)
+    if member is None or (member.state, member.role) != ("active", "member"):
+        return False
+    return presence is None or presence.seen_at < at
 
 
 def build_local_endpoint(node: NodeState, domain: str) -> NodeEndpoint:

@@ -62,14 +62,15 @@ def get_revocation_propagation(
     lacking = _list_active_host_names(
         roster, (member_id for member_id in coverage.lacking if member_id not in excluded)
     )
-    lacking = (*peer_auth.list_missing_from_roster(roster.node, now), *lacking)[:HOSTS_MAX]
+    rejected = peer_auth.list_missing_from_roster(roster.node, now)
+    lacking = tuple(dict.fromkeys((*rejected, *lacking)))[:HOSTS_MAX]
     offline = islice(
         (member_id for member_id in coverage.away if member_id not in excluded), OFFLINE_SCAN_MAX
     )
     away = {
         *_list_active_host_names(roster, offline),
         *_list_hosts_without_any_heartbeat(roster, excluded),
-    }
+    }.difference(lacking)
     return RevocationPropagation(coverage.enforcing, lacking, tuple(sorted(away)[:HOSTS_MAX]))
 
 

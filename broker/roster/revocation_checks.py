@@ -140,7 +140,7 @@ def list_checking_nodes(
     return wire.CheckingNodesView(
         crls.number if crls and is_current else None,
         tuple(nodes[: wire.CHECKING_NODES_MAX]),
-        tuple(unreported[: wire.CHECKING_NODES_MAX]),
+        tuple(dict.fromkeys(unreported))[: wire.CHECKING_NODES_MAX],
     )
 
 

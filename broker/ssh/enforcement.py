@@ -41,11 +41,14 @@ def summarize(
     For the usage `host`, group them by whether their ssh client has been given such a host KRL.
     """
     # A host that a restore has lost receives no revocations.
-    hosts: dict[_State, list[str]] = {"lacking": [*peer_auth.list_missing_from_roster(node, now)]}
+    rejected = peer_auth.list_missing_from_roster(node, now)
+    hosts: dict[_State, list[str]] = {"lacking": [*rejected]}
     timeout_s = compute_possibly_online_timeout_s(node)
     unreported = {row.host for row in list_unreported_key_holders(node)}
     since, former = node.restored_at(), list_former_hosts(node)
     for member_id, host in node.ledger.list_active_member_ids_and_hosts():
+        if host in rejected and peer_auth.has_lost_renewal(node, host):
+            continue
         if is_silent_since_restore(node, member_id, since):
             unreported.add(host)  # it may have enabled SSH after the backup
         report, presence = (

@@ -259,7 +259,7 @@ class ProblemCode(StrEnum):
     MEMBER_UNHEALTHY = "member.unhealthy"
     """A member reports a fault of its own, such as a full disk or a stopped process."""
     MEMBER_UNKNOWN = "member.unknown"
-    """A host has a certificate from this CA but is not in the roster."""
+    """A host has a certificate from this CA, but the roster lacks the host or that certificate."""
 
     NODE_BRIDGE_NETWORK = "node.bridge_network"
     """The container's addresses are unreachable from other hosts."""

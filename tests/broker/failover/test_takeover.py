@@ -16,6 +16,7 @@ from broker.errors import (
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack
+from broker.wire.enforcement import EnforcementView, GetEnforcement
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.failover import (
     ListStandbys,
@@ -37,6 +38,7 @@ from broker.wire.failover_probes import (
 )
 from broker.wire.ids import Service
 from broker.wire.mdns_name import build_mdns_service_label
+from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import (
     GetHeartbeatPlan,
@@ -123,6 +125,24 @@ def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable
         birch.ask(Service.GATEWAY, GetTrustBundle(0, cedar.peer), TrustBundleReply)
     invite = CreateInvite("ab" * 32, "cedar", (), 3600, "ann", rejoin=True)
     assert birch.ask(Service.CONSOLE, invite, InviteView).host == "cedar"
+
+
+def test_member_with_a_lost_renewal_is_reported_as_lacking_revocations_until_the_merge(
+    mesh: InProcessMesh,
+) -> None:
+    def list_unknown():
+        problems = mesh["birch"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
+        return [one.subject for one in problems if one.code == "member.unknown"]
+
+    renew_without_replication(mesh, "cedar")
+    stop_primary_and_await_failover(mesh)
+    mesh.run(8_000)
+    view = mesh["birch"].ask(Service.CONSOLE, GetEnforcement(), EnforcementView)
+    for reach in (view.nodes, view.ssh):
+        assert (reach.lacking.count("cedar"), "cedar" in reach.away) == (1, False)
+    assert list_unknown() == ["cedar"]
+    mesh["atlas"].down = False
+    mesh.run(60_000, until=lambda: not list_unknown())
 
 
 def test_standby_does_not_count_a_revoked_member_as_a_reachable_peer(
