@@ -193,7 +193,8 @@ def test_backup_restore_recreates_node_with_original_settings(
     assert any(line.endswith(" up") for line in result.body["next"])
     text = (home / "certmesh.toml").read_text()
     assert "# kept" in text
-    assert '"127.0.0.7:7642"' in text
+    assert 'enroll = "127.0.0.7:' in text
+    assert ":7642" not in text, "the backup has other ports"
     assert "10.0.0.5" not in text
     again = certmesh(*args, "--yes", "--json")
     assert (again.status, again.body["code"]) == (Exit.CONFLICT, "mesh_exists")
