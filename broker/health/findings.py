@@ -40,6 +40,7 @@ from broker.roster.revocation_warnings import iter_enforcement_warnings
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.settings.sections import ListenSettings
 from broker.sharing.gaps import iter_alert_warnings
+from broker.ssh.health import iter_ssh_ca_warnings
 from broker.units import UnixSeconds
 from broker.wire.deployments import Deployment
 from broker.wire.node import OutageToleranceView
@@ -90,6 +91,7 @@ def collect(
             warnings.extend(certificates.iter_of_host(health, member, at.now))
         warnings.extend(certificates.iter_grace_advice(health, at.now))
         warnings.extend(expiry.iter_of_holders(health, at.now))
+        warnings.extend(iter_ssh_ca_warnings(health.node))
         warnings.extend(reusable.iter_warnings(health.ledger, at.now))
         warnings.extend(devices.iter_problems(health, at.now))
     warnings.extend(iter_alert_warnings(health.sharing, at.now_ms))

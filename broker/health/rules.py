@@ -230,6 +230,12 @@ RULES: Mapping[str, Rule] = {
         "warning", "mesh", "served.mismatch", "certmesh cert list, on {subject}"
     ),
     Code.SETTINGS_INVALID: Rule("warning", "node", After(), "certmesh config validate"),
+    Code.SSH_CA_REVOKED: Rule(
+        "warning",
+        "mesh",
+        Never("An operator revoked the CA."),
+        "certmesh ca rollover start, then certmesh ca rollover finish",
+    ),
     Code.SSH_HOST_SETUP: Rule("warning", "mesh", "ssh.failing", "certmesh doctor, on {subject}"),
     Code.SSH_USER_EXPIRING: Rule("warning", "mesh", "ssh.expiring", "certmesh cert list --all"),
     Code.STANDBY_CLONED: Rule("error", "mesh", "member.doubled", "certmesh standby list"),

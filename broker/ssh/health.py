@@ -1,13 +1,15 @@
-"""Find the SSH certificates in use, and user certificates that expire soon.
+"""Find the SSH certificates in use, those that expire soon, and a revoked user CA.
 
 Status warnings, alerts and metrics all come from here. Nothing is scanned unless SSH is in use.
 """
 
 from collections.abc import Iterator
 
+from broker.authority.ssh_trust import is_ssh_ca_key_revoked
 from broker.ledger.inventory import CertificateFilter, InventoryRow
 from broker.node.state import NodeState
 from broker.wire.inventory import HolderKind
+from broker.wire.problems import Problem, ProblemCode
 
 LISTED_MAX = 64
 EXPIRY_WARNING_S = 14 * 86_400
@@ -17,6 +19,15 @@ SHORT_LIFETIME_S = 7 * 86_400
 
 def is_ssh_in_use(node: NodeState) -> bool:
     return node.mesh_view.bundle is not None and node.mesh_view.bundle.ssh is not None
+
+
+def iter_ssh_ca_warnings(node: NodeState) -> Iterator[Problem]:
+    mesh = node.get_mesh_row()
+    if mesh and is_ssh_in_use(node) and is_ssh_ca_key_revoked(node.ledger, mesh.pin, "user"):
+        yield Problem(
+            ProblemCode.SSH_CA_REVOKED,
+            "the SSH user CA is revoked, so no certificate can log in until the CA is replaced",
+        )
 
 
 def list_active_ssh_certificates(node: NodeState, usage: str, now: int) -> list[InventoryRow]:

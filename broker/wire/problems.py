@@ -410,6 +410,8 @@ class ProblemCode(StrEnum):
     """An `ssh` command changes who can log in, or which hosts and CAs are trusted."""
     SSH_CA_IN_USE = "ssh.ca_in_use"
     """Certificates in use were signed by the SSH CA that is being revoked."""
+    SSH_CA_REVOKED = "ssh.ca_revoked"
+    """The current SSH user CA is revoked, so no certificate can log in."""
     SSH_CLIENT_ALGORITHMS = "ssh.client_algorithms"
     """The SSH client's settings exclude the mesh's host certificates."""
     SSH_EXPORT_OUTDATED = "ssh.export_outdated"

@@ -21,6 +21,7 @@ from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.failover import RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateRevocation, RevokeCertificate
+from broker.wire.node import GetStatus, StatusView
 from broker.wire.revocation_checks import CheckingNodesView, ListCheckingNodes
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.ssh import CertifySSHHost, GetSSHTrust, SSHHostCertificate, SSHTrustView
@@ -267,6 +268,11 @@ def test_host_that_went_offline_before_it_checked_sshd_is_named(make_mesh: MakeM
     assert revoke_user(mesh["atlas"], "alice", force=True).away == ("cedar",)
 
 
+def warns_of_revoked_ca(node):
+    problems = node.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    return "ssh.ca_revoked" in {problem.code for problem in problems}
+
+
 def test_revoking_the_current_user_ca_stops_logins_but_not_hosts(
     make_mesh: MakeMesh, query: Query
 ) -> None:
@@ -287,7 +293,9 @@ def test_revoking_the_current_user_ca_stops_logins_but_not_hosts(
     plan = revoke_ca(atlas, current=True, dry_run=True)
     assert (plan.holders, plan.stranded) == (("alice",), ("atlas",))
     assert not get_trust(atlas).users
+    assert not warns_of_revoked_ca(atlas)
     revoke_ca(atlas, current=True)
+    assert warns_of_revoked_ca(atlas)
     assert query(get_trust(atlas).users, alice) + query(get_trust(atlas).hosts, host) == [
         True,
         False,
