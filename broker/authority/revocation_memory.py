@@ -145,13 +145,12 @@ def require_crl_keeps_revocations(
     )
 
 
-def offer_bundle(node: NodeState, batch: Batch, now_ms: Millis) -> None:
+def offer_bundle(node: NodeState, now_ms: Millis) -> None:
     """Offer the trust bundle to a primary that rejects this node, and so may have lost entries."""
     if node.mesh_view.bundle is not None and node.core.write_limiter.allow(
         "offer-bundle", now_ms, OFFER_INTERVAL_MS
     ):
         node.mesh_view.is_bundle_offered = True
-        batch.publish(RosterSyncRequested())
 
 
 def pick_proof_for_primary(node: NodeState, now_ms: Millis) -> RevocationProof | None:

@@ -196,8 +196,8 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
         if peer_auth.has_lost_renewal(health.node, host):
             yield Finding(
                 ProblemCode.MEMBER_UNKNOWN,
-                f"{host} is rejected and gets no revocations, because a failover or a restore has "
-                "lost its latest renewal",
+                f"{host} cannot renew certificates or confirm revocations, because a failover or a "
+                "restore has lost its latest renewal",
                 host,
                 remedy="start the former primary, or re-enroll the host: certmesh invite create "
                 f"{host} --rejoin",

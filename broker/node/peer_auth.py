@@ -58,6 +58,22 @@ def authorize_member(
         raise
 
 
+def authorize_bundle_reader(
+    node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer
+) -> MemberRow:
+    """Like `authorize_member`, but also accept a member whose latest renewal has been lost.
+
+    Its services would otherwise keep admitting revoked clients. The trust bundle grants nothing,
+    and a standby serves it to the same peer.
+    """
+    try:
+        return authorize_member(node, batch, caller, peer)
+    except errors.NotAMemberError:
+        if member := find_member_for_cert_not_in_roster(node, caller, peer):
+            return member
+        raise
+
+
 def authorize_requesting_member(
     node: NodeState, batch: Batch, caller: Caller, peer: AuthenticatedPeer | None
 ) -> MemberRow:
@@ -75,8 +91,8 @@ def find_member_for_cert_not_in_roster(
 ) -> MemberRow | None:
     """Return the active member named in a valid certificate that the roster does not have.
 
-    The primary may have died before replicating the row. The result authorizes nothing: it only
-    shows that the member is online.
+    The primary may have died before replicating the row. The result shows that the member is
+    online, and authorizes nothing but reading the trust bundle.
     """
     bundle, member = node.mesh_view.bundle, node.ledger.member(peer.member_id)
     if node.ledger.certificate(peer.serial) is not None or peer.not_after < caller.now:
@@ -170,7 +186,7 @@ def list_missing_from_roster(node: NodeState, now: int) -> tuple[str, ...]:
 
     The most recent is last. Hosts that a split-brain merge has since added, even as revoked, are
     omitted. So is one whose name has joined again, unless it has called since. These hosts are
-    online, but get no revocations.
+    online, but cannot confirm that they enforce a revocation.
     """
     return tuple(
         host

@@ -438,6 +438,9 @@ class NodeState(Subsystem):
             return self.mesh_view.primary
         if leader.host == self.host:
             return None
+        bundle = self.mesh_view.bundle
+        if bundle is not None and bundle.head.term > leader.term and self.role == "member":
+            return self.mesh_view.primary  # a rejected member hears no leader heartbeats
         if self.mesh_view.primary is not None and self.mesh_view.primary.host == leader.host:
             return self.mesh_view.primary
         known = self.get_other_key_holder_endpoints().get(leader.host)

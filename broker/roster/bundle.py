@@ -10,7 +10,7 @@ from broker.errors import BundleRejectedError, BusyError, NoMeshError
 from broker.failover import member_queries
 from broker.failover.logic import POLL_RETRY_MS
 from broker.failover.takeover import feed_peer_message_to_election
-from broker.node.peer_auth import authorize_member, get_primary_endpoint, reject_revoked_peer
+from broker.node.peer_auth import authorize_bundle_reader, get_primary_endpoint, reject_revoked_peer
 from broker.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
@@ -41,7 +41,7 @@ def get_trust_bundle_if_newer(
             handover[0], handover[1].bundle_sequence, handover[1].head.term
         )
     if request.peer is not None and node.is_active_primary:
-        member = authorize_member(node, batch, caller, request.peer)
+        member = authorize_bundle_reader(node, batch, caller, request.peer)
         version = (request.after_term, request.after)
         member_queries.require_bundle_fetched(roster.failover, batch, member, version, caller.now)
     elif request.peer is not None:

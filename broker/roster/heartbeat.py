@@ -413,7 +413,8 @@ def record_own_membership_rejected(
     if request.host in roster.node.get_other_key_holder_endpoints():
         roster.node.mesh_view.rejected_by[request.host] = Rejection(request.detail, request.reason)
         if not request.is_revoked:  # the primary would only audit another refusal
-            revocation_memory.offer_bundle(roster.node, batch, caller.now_ms)
+            revocation_memory.offer_bundle(roster.node, caller.now_ms)
+            batch.publish(RosterSyncRequested())  # no answer announces a new trust bundle
     return Ack()
 
 

@@ -40,7 +40,7 @@ def summarize(
 
     For the usage `host`, group them by whether their ssh client has been given such a host KRL.
     """
-    # A host that a restore has lost receives no revocations.
+    # A host that the roster rejects cannot report which revocations it has.
     rejected = peer_auth.list_missing_from_roster(node, now)
     hosts: dict[_State, list[str]] = {"lacking": [*rejected]}
     timeout_s = compute_possibly_online_timeout_s(node)

@@ -11,6 +11,7 @@ from broker.errors import (
     BundleRejectedError,
     InviteExpiredError,
     NotAMemberError,
+    RevokedError,
     WithheldError,
 )
 from broker.settings.advertised_addresses import filter_ip_literals
@@ -114,17 +115,40 @@ def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable
 ) -> None:
     """A standby is not isolated if it hears a member with an unknown certificate from this CA.
 
-    The member gets no other access, because the journal entry for its renewal is missing (covers
+    The member cannot renew, because the journal entry for its last renewal is missing (covers
     fault 27, guarantee P9).
     """
     cedar, birch = mesh["cedar"], mesh["birch"]
     renew_without_replication(mesh, "cedar")
     stop_primary_and_await_failover(mesh)
     mesh.run(8_000)
+    renewal = RenewCallerCertificate(cedar.peer, make_csr("cedar"))
     with pytest.raises(NotAMemberError, match="known host"):
-        birch.ask(Service.GATEWAY, GetTrustBundle(0, cedar.peer), TrustBundleReply)
+        birch.ask(Service.GATEWAY, renewal, RenewalAnswer)
     invite = CreateInvite("ab" * 32, "cedar", (), 3600, "ann", rejoin=True)
     assert birch.ask(Service.CONSOLE, invite, InviteView).host == "cedar"
+
+
+def test_member_with_a_lost_renewal_gets_revocations_until_it_is_revoked_itself(
+    make_mesh: MakeMesh,
+) -> None:
+    mesh = make_mesh("birch", "cedar", "dune", "elm")
+    mesh.nominate_standby("birch")
+    mesh.run(3_000)
+    birch, cedar = mesh["birch"], mesh["cedar"]
+    renew_without_replication(mesh, "cedar")
+    stop_primary_and_await_failover(mesh)
+    # The worker asks the other key holders if the primary that it knows does not answer.
+    reply = birch.ask(Service.GATEWAY, GetTrustBundle(0, cedar.peer), TrustBundleReply)
+    cedar.ask(Service.ROSTER_SYNC, InstallTrustBundle(reply.bundle, "birch"), TrustBundleInstalled)
+    for host in ("dune", "elm"):
+        birch.ask(Service.CONSOLE, RevokeMember(host, "stolen", "ann"), RevocationAnswer)
+        mesh.run(5_000)
+        bundle = cedar.broker.subsystems.node.mesh_view.bundle
+        assert mesh[host].peer.serial in bundle.revoked_serials
+    birch.ask(Service.CONSOLE, RevokeMember("cedar", "stolen", "ann"), RevocationAnswer)
+    with pytest.raises(RevokedError):
+        birch.ask(Service.GATEWAY, GetTrustBundle(0, cedar.peer), TrustBundleReply)
 
 
 def test_member_with_a_lost_renewal_is_reported_as_lacking_revocations_until_the_merge(

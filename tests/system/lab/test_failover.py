@@ -1,11 +1,12 @@
 """Failover after a power loss or a handover, on a lossy network, and without multicast."""
 
 import pytest
+from cryptography import x509
 
 from broker.wire.failover_probes import PeersView
 from tests.support.lab.link_simulation import LinkQuality
 from tests.support.lab.machine import INTERFACE
-from tests.support.lab.mesh import GRACE_S, LabMesh
+from tests.support.lab.mesh import GRACE_S, OUTSIDER, LabMesh
 from tests.support.polling import assert_stays_true, eventually
 from tests.system.lab.failover_timing import (
     REJOIN_S,
@@ -47,6 +48,28 @@ def test_powered_off_primary_is_replaced_and_returns_as_standby(mesh: LabMesh) -
     eventually(
         lambda: get_last_journal_sequence(mesh, "atlas") == get_last_journal_sequence(mesh, "birch")
     )
+
+
+def test_member_whose_renewal_was_lost_gets_the_new_primarys_crl(mesh: LabMesh) -> None:
+    atlas, dogwood = mesh.host("atlas"), mesh.host("dogwood")
+    serial, replaced = int(mesh.enroll_non_member_host(), 16), mesh.serial("dogwood", on="atlas")
+    expiry = dogwood.node().expires_at
+    eventually(mesh.is_healthy)
+    for standby in ("birch", "cedar"):
+        mesh.lab.cut("atlas", standby)
+    assert renew_and_wait_for_new_serial(mesh, "dogwood", at="atlas")
+    eventually(lambda: dogwood.node().expires_at != expiry)
+    atlas.power_off()
+    wait_for_takeover(mesh, "birch")
+    assert mesh.serial("dogwood", on="birch") == replaced
+    mesh.host("birch").run("member", "revoke", OUTSIDER, "--yes")
+
+    def is_on_crl():
+        crl = x509.load_pem_x509_crl((dogwood.home / "trust/crl.pem").read_bytes())
+        return crl.get_revoked_certificate_by_serial_number(serial) is not None
+
+    eventually(is_on_crl, REJOIN_S)
+    assert mesh.get_primary_seen_by("dogwood") == "birch"
 
 
 def test_step_down_hands_over_without_waiting_for_grace_period(mesh: LabMesh) -> None:
