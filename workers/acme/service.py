@@ -11,7 +11,6 @@ from cryptography import x509
 
 from broker.certfiles.x509_fields import get_sans
 from broker.clock import boottime_ms
-from broker.errors import UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -33,7 +32,11 @@ from workers.shared.httpserver.connection import make_response_with_default_head
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
-from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and_port
+from workers.shared.httpserver.listener import (
+    explain_listen_error,
+    open_tcp_listener,
+    parse_host_and_port,
+)
 from workers.shared.httpserver.problem import PROBLEM_TYPE, HTTPError
 from workers.shared.httpserver.server import HTTPServer
 from workers.shared.peers.primary_relay import PrimaryRelay
@@ -123,10 +126,7 @@ class ACMEServer:
         try:
             listener = open_tcp_listener(self._address, self._limits.backlog, shared=False)
         except OSError as error:
-            raise UnavailableError(
-                f"cannot listen on {self._address}: {error.strerror or error}",
-                hint="stop the program that uses this port, or change listen.acme",
-            ) from None
+            raise explain_listen_error(self._address, error, "listen.acme") from None
         self.server.open(listener, context)
         log(
             EventName.LISTENER_OPENED,

@@ -2,10 +2,9 @@
 
 import ssl
 
-from broker.errors import UnavailableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from workers.shared.httpserver.listener import open_tcp_listener
+from workers.shared.httpserver.listener import explain_listen_error, open_tcp_listener
 from workers.shared.httpserver.server import HTTPServer
 
 
@@ -24,9 +23,6 @@ def start_http_server_on_port(
     try:
         listener = open_tcp_listener(address, server.limits.backlog, shared=False)
     except OSError as error:
-        raise UnavailableError(
-            f"cannot listen on {address}: {error.strerror or error}",
-            hint=f"stop the program that uses this port, or change {setting}",
-        ) from None
+        raise explain_listen_error(address, error, setting) from None
     server.open(listener, context)
     log(EventName.LISTENER_OPENED, listener=server.name, address=address)

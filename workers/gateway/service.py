@@ -10,7 +10,7 @@ from socket import socket
 from typing import TYPE_CHECKING
 
 from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import ErrorCode, MeshError, UnavailableError
+from broker.errors import ErrorCode, MeshError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -26,7 +26,11 @@ from workers.shared.httpserver.connection import Connection
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
-from workers.shared.httpserver.listener import open_tcp_listener, parse_host_and_port
+from workers.shared.httpserver.listener import (
+    explain_listen_error,
+    open_tcp_listener,
+    parse_host_and_port,
+)
 from workers.shared.httpserver.routes import BrokerRequester, Caller, RouteTable
 from workers.shared.httpserver.server import LOG_INTERVAL_MS, HTTPServer
 from workers.shared.httpserver.tls import TLSMaterial, load_tls_material
@@ -141,10 +145,7 @@ class Gateway:
         try:
             return open_tcp_listener(address, self._limits.backlog)
         except OSError as error:
-            raise UnavailableError(
-                f"cannot listen on {address}: {error.strerror or error}",
-                hint="check that the port is free and that the address belongs to this machine",
-            ) from None
+            raise explain_listen_error(address, error, "it under [listen]") from None
 
     def _log_auth_failure(self, caller: Caller | None, error: MeshError) -> None:
         if error.code not in AUTH_FAILURE_CODES or caller is None or caller.peer is None:

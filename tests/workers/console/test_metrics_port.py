@@ -1,5 +1,6 @@
 """Tests for worker metrics, their delivery to the broker and the Prometheus endpoint."""
 
+import errno
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -41,6 +42,7 @@ from workers.console.service import ConsoleService
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
 from workers.shared.httpserver.limits import HTTPServerLimits
+from workers.shared.httpserver.listener import explain_listen_error
 from workers.shared.loop import run_worker_loop
 
 BeforeAndAfter = tuple[Samples, Samples]
@@ -259,6 +261,13 @@ def test_second_console_cannot_bind_the_same_metrics_port(
     )
     with pytest.raises(Exception, match="cannot listen on"):
         loop_thread.call_on_loop(second.metrics.round)
+
+
+def test_address_that_the_machine_lacks_is_not_blamed_on_another_program() -> None:
+    error = OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+    explained = explain_listen_error("192.0.2.9:9642", error, "listen.metrics")
+    assert explained.detail.endswith("this machine does not have that address")
+    assert explained.hint == "add the address, or change listen.metrics"
 
 
 def test_invalid_metrics_address_raises_settings_error(

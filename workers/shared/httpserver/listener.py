@@ -1,13 +1,14 @@
 """Creates listening sockets: TCP sockets that processes can share, and private Unix sockets."""
 
 import contextlib
+import errno
 import os
 import socket
 import stat
 from pathlib import Path
 from weakref import WeakSet
 
-from broker.errors import ConflictError, SettingsError
+from broker.errors import ConflictError, SettingsError, UnavailableError
 from broker.host.addresses import resolve_wildcard_bind_address
 
 SOCKET_MODE = 0o600
@@ -55,6 +56,16 @@ def open_tcp_listener(address: str, backlog: int, *, shared: bool = True) -> soc
         raise
     _TCP_LISTENERS.add(listener)
     return listener
+
+
+def explain_listen_error(address: str, error: OSError, setting: str) -> UnavailableError:
+    """Say why `address`, which comes from the named setting or option, cannot be opened."""
+    reason, remedy = error.strerror or str(error), "stop the program that uses this port"
+    if error.errno == errno.EADDRNOTAVAIL:
+        reason, remedy = "this machine does not have that address", "add the address"
+    return UnavailableError(
+        f"cannot listen on {address}: {reason}", hint=f"{remedy}, or change {setting}"
+    )
 
 
 def list_open_ports() -> tuple[int, ...]:
