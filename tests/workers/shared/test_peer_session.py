@@ -214,6 +214,12 @@ def test_describe_request_error_summarizes_routing_errors(said: str) -> None:
     assert reason == f"is unreachable ({said.lower()})"
 
 
+def test_describe_request_error_quotes_only_the_cause_of_another_system_error() -> None:
+    error = requests.ConnectionError("Max retries (Caused by X('[Errno 22] Invalid argument'))")
+    reason = describe_request_error(error, OutboundRequest("GET", None, 1.0))
+    assert reason == "failed: Invalid argument"
+
+
 def test_rejected_client_certificate_error_lists_likely_causes(
     paths: Paths, ca: SmallCA, foreign_ca: SmallCA
 ) -> None:

@@ -3,6 +3,7 @@
 Other modules use `workers.shared.peers.session`, which lists the invariants.
 """
 
+import re
 import ssl
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
@@ -59,6 +60,8 @@ _CONNECT_ERRORS = (
     ("No route to host", "is unreachable (no route to host)"),
     ("Network is unreachable", "is unreachable (network is unreachable)"),
 )
+_OS_ERROR = re.compile(r"\[Errno -?\d+\] ([\w ]{1,80})")
+"""requests gives the operating system's error only as part of a long message."""
 _DISCONNECT_MARKERS = (
     "closed connection without response",
     "reset by peer",
@@ -362,7 +365,8 @@ def describe_request_error(error: requests.RequestException, request: OutboundRe
             f" (perhaps {CERTIFICATE_REJECTED})" if request.uses_client_certificate else ""
         )
         return f"closed the connection without responding{possible_cause}"
-    return f"failed: {text[-160:]}"
+    cause = _OS_ERROR.search(text)
+    return f"failed: {cause[1] if cause else text[-160:]}"
 
 
 def _get_url_host_and_port(url: str) -> str:
