@@ -113,6 +113,17 @@ def test_host_that_is_cut_off_is_named_until_it_has_the_revocation(
     assert list_warned_hosts(mesh, 60) == []
 
 
+@pytest.mark.parametrize(
+    ("target", "krl"), [("bob", "user-krl"), (f"--host --key SHA256:{'A' * 43}", "host-krl")]
+)
+def test_ssh_revocation_names_the_export_for_machines_without_a_node(
+    real_mesh: InProcessMesh, certmesh: Certmesh, target: str, krl: str
+) -> None:
+    sign_user(real_mesh["atlas"], "bob", make_ssh_public_key())
+    result = certmesh("ssh", "revoke", *target.split(), "--yes", "--wait", "0s")
+    assert f"ssh export {krl} -o FILE" in result.err
+
+
 @pytest.mark.parametrize("command", ["login block", "ssh revoke"])
 def test_forced_block_of_nobody_claims_no_enforcement(
     real_mesh: InProcessMesh, certmesh: Certmesh, command: str

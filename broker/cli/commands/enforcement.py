@@ -30,6 +30,7 @@ _NOUNS = {
     "ssh": "SSH server",
     "ssh_clients": "SSH client",
 }
+_KRLS: dict[Verifier, str] = {"ssh": "user-krl", "ssh_clients": "host-krl"}
 
 
 def list_verifiers(kind: HolderKind) -> tuple[Verifier, ...]:
@@ -55,6 +56,11 @@ def note_lost_certificates(ctx: CLIContext, restored_at: int | None) -> None:
             "do not cover certificates that it lost then; revoke each by its serial or its file: "
             f"{ctx.format_command('cert revoke FILE')}"
         )
+
+
+def note_machines_without_node(ctx: CLIContext, krl: str) -> None:
+    command = ctx.format_command(f"ssh export {krl} -o FILE")
+    ctx.screen.print_note(f"give machines without a node the new list: {command}")
 
 
 def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
@@ -142,6 +148,9 @@ class Report:
         if "ssh" in self._parts or "proxies" in verifiers:
             with suppress(MeshError):
                 self._note_former_hosts()
+        for verifier, krl in _KRLS.items():
+            if verifier in self._parts and not self._ctx.json:
+                note_machines_without_node(self._ctx, krl)
         if name:
             try:
                 self._find_other_access((name, *also))

@@ -166,6 +166,8 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
         ctx.screen.line(f"SSH host key {fingerprint} {verb}")
     if not dry_run:
         _report_enforcement(ctx, answer, wait_ms)
+        if answer.ssh_keys:
+            enforcement.note_machines_without_node(ctx, "host-krl")
     for fingerprint in answer.unproven_ssh_keys:
         command = ctx.format_command(f"ssh revoke --host --key {fingerprint}")
         ctx.screen.print_note(
