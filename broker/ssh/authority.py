@@ -18,7 +18,7 @@ from broker.node.presence import compute_heartbeat_timeout_s
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
 from broker.pki.ssh import get_ssh_ca_public_key
-from broker.roster import ocsp
+from broker.roster import doubt
 from broker.roster.state import RosterState
 from broker.wire import facts_ssh
 from broker.wire.events import BundleChanged, WorkAvailable
@@ -63,7 +63,7 @@ def _find_doubt(roster: RosterState, bundle: TrustBundleContents, caller: Caller
     if node.get_membership_rejection_reason():
         return "the mesh no longer accepts this host"
     if node.is_active_primary:
-        return _PRIMARY_DOUBTS.get(ocsp.find_doubt(roster, caller), "")
+        return _PRIMARY_DOUBTS.get(doubt.find_doubt(roster, caller), "")
     if (primary := node.get_remote_primary_endpoint()) is None:
         return "this host knows of no primary"
     view = node.mesh_view

@@ -1,0 +1,57 @@
+"""Decide whether a key holder can be sure that it knows every revocation.
+
+OCSP says `good`, and `ssh export` on the primary reports success, only if it can.
+"""
+
+from broker.core.caller import Moment
+from broker.failover import member_queries
+from broker.node.clock import is_clock_too_skewed_to_issue
+from broker.node.presence import compute_heartbeat_timeout_s
+from broker.roster.state import RosterState
+from broker.units import Millis
+from broker.wire.ocsp import OCSPRefusal
+
+
+def find_doubt(roster: RosterState, caller: Moment) -> OCSPRefusal:
+    """Return why this node may be unaware of a revocation, or "" if it knows them all."""
+    node, election = roster.node, roster.node.election
+    if node.hold_reason():
+        return "recovering"
+    if election is None or not node.is_active_primary:
+        return "not-primary"
+    # Stop well before a standby that has lost contact with this node can take over.
+    # With a shared ledger, the lease rules out a second primary.
+    is_cut_off = (
+        not roster.ledger.is_shared
+        and election.contacts.silent_ms(caller.now_ms) > roster.settings.failover.grace.ms // 2
+        and bool(node.get_other_key_holder_endpoints())
+        and not election.persisted_state.vouched
+    )
+    if is_cut_off or election.restriction(node.get_election_inputs(), caller.now_ms) != "full":
+        return "isolated"
+    if _may_members_know_more(roster, caller.now_ms):
+        return "recovering"
+    return "clock" if is_clock_too_skewed_to_issue(node, caller.now) else ""
+
+
+def _may_members_know_more(roster: RosterState, now_ms: Millis) -> bool:
+    """Return whether a member may yet prove a revocation that a restore or a rollback has lost.
+
+    A rollback looks like any other start until a member's heartbeat reveals it.
+    """
+    node, failover, started_ms = roster.node, roster.failover, roster.core.started_ms
+    if list_members_silent_since_restore(roster) or member_queries.has_pending_fetches(failover):
+        return True
+    if now_ms - started_ms > compute_heartbeat_timeout_s(node) * 1000:
+        return False
+    assert node.election is not None
+    return not all(
+        node.election.contacts.has_contact_since(host, started_ms)
+        for member_id, host in roster.ledger.list_active_member_ids_and_hosts()
+        if host != node.host and member_id not in node.presence.timer_ids
+    )
+
+
+def list_members_silent_since_restore(roster: RosterState) -> list[str]:
+    restored = roster.failover.restored
+    return list(filter(roster.ledger.member_by_host, restored.mark.silent if restored else ()))
