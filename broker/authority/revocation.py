@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import assert_never
 
+from broker.authority import unrecorded
 from broker.authority.revocation_limits import RevocationListFullError, require_room
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
@@ -56,11 +57,27 @@ def record_revocation(
     batch.append(fact, actor)
     if isinstance(fact, MemberRevoked) and fact.cause == "revoked" and actor != RECOVERY_ACTOR:
         _revoke_ssh_host_keys(ledger, batch, fact, actor)
+    if isinstance(fact, MemberRevoked):
+        used = unrecorded.list_presented(ledger, fact.member_id, batch.now)
+        if fact.cause != "left":
+            used |= unrecorded.list_deployed(ledger, fact.member_id, batch.now)
+        revoke_unrecorded(ledger, batch, used, fact.host, actor)
     if isinstance(fact, PersonBlocked):
         revoke_certificates_of_blocked_people(ledger, batch, actor)
     if is_key_compromise(getattr(fact, "reason", "")):
         revoke_certificates_of_compromised_keys(ledger, batch, actor)
     batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
+
+
+def revoke_unrecorded(
+    ledger: Ledger, batch: Batch, used: unrecorded.Expiries, holder: str, actor: str
+) -> None:
+    """Revoke those of a revoked holder's certificates that the ledger has no record of."""
+    for serial, expiry in used.items():
+        if serial and ledger.find_certificate(serial) is None:
+            fact = CertificateRevoked(serial, UnixSeconds(expiry), f"{holder} was revoked")
+            with suppress(StandbyTooOldError):
+                record_revocation(ledger, batch, fact, actor, may_overfill=True)
 
 
 def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, actor: str) -> None:

@@ -41,6 +41,11 @@ def load_saved_reports(ledger: Ledger) -> deployments.DeploymentTable:
     )
 
 
+def load_saved_reports_of(ledger: Ledger, member_id: str) -> tuple[DeploymentReport, ...]:
+    raw = ledger.get_local_value(LOCAL_PREFIX + member_id)
+    return msgspec.msgpack.decode(raw, type=deployments.MemberDeployments).reports if raw else ()
+
+
 def save_changed_reports(node: NodeState, batch: Batch) -> None:
     table = node.deployments
     if not table.unsaved:

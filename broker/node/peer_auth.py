@@ -253,6 +253,9 @@ def _verify_peer_against_roster(
 ) -> MemberRow:
     record = node.ledger.certificate(peer.serial)
     if record is None:
+        # A former primary may present a certificate that it issued before learning of its
+        # revocation.
+        _reject_revoked_member(node, node.ledger.member(peer.member_id))
         if node.ledger.is_serial_individually_revoked(peer.serial):
             raise _make_certificate_revoked_error(peer.host)
         guest = node.ledger.get_guest(peer.member_id) if node.get_mesh_row() is not None else None
@@ -261,9 +264,6 @@ def _verify_peer_against_roster(
                 f"{guest.label} is a service or device, not a host",
                 hint=f"to enroll it as a host: certmesh invite create {guest.label}-node",
             )
-        # A former primary may present a certificate that it issued before learning of its
-        # revocation.
-        _reject_revoked_member(node, node.ledger.member(peer.member_id))
         _reject_lost_namesake(node, peer)
     if record is None and (known := _find_member_renewed_after_backup(node, caller, peer)):
         return known

@@ -10,8 +10,9 @@ from functools import partial
 import msgspec
 
 from broker.audit import journal_head_witness
-from broker.authority import expiry_dates, machine_key, renew, revocation_memory, trust
+from broker.authority import expiry_dates, machine_key, renew, revocation_memory, trust, unrecorded
 from broker.authority.bundle import LOCAL_PRIMARY, KnownPrimary, get_or_sign_trust_bundle
+from broker.authority.revocation import RECOVERY_ACTOR, revoke_unrecorded
 from broker.authority.rollover_keys import next_ca_pin_if_held
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -50,6 +51,7 @@ from broker.wire.facts import MemberEndpointOrKeyChanged
 from broker.wire.ids import Service
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
 from broker.wire.roster import (
+    AuthenticatedPeer,
     GetHeartbeatPlan,
     HeartbeatAnswer,
     HeartbeatPlan,
@@ -81,8 +83,11 @@ def record_heartbeat(
     try:
         member = peer_auth.authorize_member(node, batch, caller, request.peer)
     except MeshError:
+        _track_unrecorded_certificate(node, batch, request.peer)
         _record_contact_from_unknown_certificate(roster, batch, caller, request)
         raise
+    if request.peer.serial != member.current_serial:
+        _track_unrecorded_certificate(node, batch, request.peer)
     if node.fenced_by:  # an answer would keep the member from looking for the real CA
         if node.election is not None and not request.timer_s:
             node.election.record_contact(member.host, caller.now_ms)
@@ -196,6 +201,14 @@ def _start_recovery_if_journal_lacks_entries(
 
 def _get_bundle_version(request: RecordHeartbeat) -> tuple[int, int]:
     return (request.bundle_term, request.bundle_sequence)
+
+
+def _track_unrecorded_certificate(node: NodeState, batch: Batch, peer: AuthenticatedPeer) -> None:
+    """On the primary, make a certificate whose record was lost end with its member."""
+    member = node.ledger.member(peer.member_id) if node.is_active_primary else None
+    if member and unrecorded.remember(node.ledger, batch, peer) and member.state != "active":
+        used: unrecorded.Expiries = {peer.serial: peer.not_after}
+        revoke_unrecorded(node.ledger, batch, used, member.host, RECOVERY_ACTOR)
 
 
 def _record_contact_from_unknown_certificate(

@@ -6,7 +6,7 @@ from itertools import islice
 import msgspec
 from msgspec.structs import replace
 
-from broker.authority import expiry_dates, guest_text, lost_history
+from broker.authority import expiry_dates, guest_text, lost_history, unrecorded
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -266,6 +266,9 @@ def _build_revocation_report(
     ssh_keys, unproven_ssh_keys = _list_ssh_host_keys(roster, member)
     invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
     is_open = invite is not None and not invite.is_revoked and invite.expires_at > caller.now
+    recorded = roster.ledger.list_member_certificates(member.member_id, SERIALS_MAX)
+    serials = unrecorded.list_presented(roster.ledger, member.member_id, caller.now)
+    serials |= {row.serial: row.not_after for row in recorded if row.not_after >= caller.now}
     return wire.RevocationAnswer(
         open_invite_id=invite.invite_id if invite and is_open else "",
         ssh_keys=ssh_keys,
@@ -273,11 +276,7 @@ def _build_revocation_report(
         restored_at=restored_at if may_lack_serials else None,
         host=member.host,
         member_id=member.member_id,
-        serials=tuple(
-            row.serial
-            for row in roster.ledger.list_member_certificates(member.member_id, SERIALS_MAX)
-            if row.not_after >= caller.now
-        ),
+        serials=tuple(serials),
         sequence=sequence,
         enforced_by=enforcement.enforcing + (version is not None),
         members=roster.ledger.member_count(),

@@ -227,7 +227,8 @@ class Report:
         for host in views[0].unmerged:
             self._ctx.screen.print_note(
                 f"the former primary {host} may have granted access that it did not replicate; "
-                "if that host returns, repeat this command"
+                "if that host returns, repeat this command; if not, the CRL may lack a certificate "
+                f"that it issued, until you run: {self._ctx.format_command('cert revoke FILE')}"
             )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in found:
