@@ -18,6 +18,7 @@ from broker.authority.revocation import (
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.ledger import Ledger
 from broker.ledger.split_brain_merge_queries import HistoryRecord
+from broker.node import former_primaries
 from broker.node.logic.revocations import RevocationEvidence
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
@@ -76,12 +77,21 @@ def find_recent_restore(node: NodeState, now: int) -> UnixSeconds | None:
     return at if at is not None and now <= at + GUEST_LIFETIME_S_MAX else None
 
 
-def revoke_name(node: NodeState, batch: Batch, name: str, reason: str, actor: str) -> bool:
+def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
+    """Like `find_recent_restore`, but also count a failed primary that was removed."""
+    times = find_recent_restore(node, now), former_primaries.find_recent_loss(node, now)
+    return max(filter(None, times), default=None)
+
+
+def revoke_name(
+    node: NodeState, batch: Batch, name: str, reason: str, actor: str, at: int | None = None
+) -> bool:
     """Revoke any lost host or device with this name, and return whether that changed anything.
 
-    The name of a host or of an older guest is spared, because their certificates would match too.
+    `at` is the time of the loss, by default that of the last restore. The name of a host or of an
+    older guest is spared, because their certificates would match too.
     """
-    ledger, at = node.ledger, find_recent_restore(node, batch.now)
+    ledger, at = node.ledger, at or find_recent_restore(node, batch.now)
     if at is None or ledger.member_by_host(name) or not is_possible_name(name):
         return False
     if (guest := ledger.find_active_guest_by_label(name)) and guest.created_at < at:
@@ -93,10 +103,10 @@ def revoke_name(node: NodeState, batch: Batch, name: str, reason: str, actor: st
 
 
 def extend_hint(node: NodeState, hint: str, name: str, now: int) -> str:
-    """Add to the hint for an unknown name how to revoke it, if a restore may have lost it."""
-    if find_recent_restore(node, now) is None:
+    """Add to the hint for an unknown name how to revoke it, if its record may have been lost."""
+    if find_recent_loss(node, now) is None:
         return hint
-    hint += "; to revoke a certificate that a restore has lost: certmesh cert revoke FILE"
+    hint += "; to revoke a certificate that the CA has lost: certmesh cert revoke FILE"
     by_name = f"; without the file: certmesh guest revoke {name} --force"
     return hint + by_name if is_possible_name(name) else hint
 

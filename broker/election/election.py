@@ -58,6 +58,7 @@ from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 PRIMARY_PHASES = (Phase.PENDING, Phase.SERVING, Phase.CARETAKING)
 STANDBY_PHASES = (Phase.FOLLOWING, Phase.SUSPECTING)
 CAUSE_OPERATOR = "operator"
+CAUSE_SILENCE = "silence"
 CAUSE_MISSING_ROWS = "another host may have journal rows that this host lacks"
 
 
@@ -558,7 +559,7 @@ class Election:
         if self._silence.left:
             return self._next_term_promotion("handover", proof)
         alone = inputs.others <= 1 and self.config.lone_pair == "caretaker"
-        return self._next_term_promotion("silence", proof, caretaker=alone)
+        return self._next_term_promotion(CAUSE_SILENCE, proof, caretaker=alone)
 
     def _next_term_promotion(
         self, cause: str, evidence: str, *, caretaker: bool = False

@@ -264,10 +264,10 @@ def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) ->
         raise NotFoundError(
             f"{name} is a host, not a device", hint=f"certmesh member revoke {name}"
         )
-    at = lost_history.find_recent_restore(node, batch.now)
+    at = lost_history.find_recent_loss(node, batch.now)
     known = guests.ledger.find_active_guest_by_label(name)
     if known is not None and (at is None or known.created_at < at):
-        raise ConflictError(f"no restore has lost {name}", hint="repeat this without --force")
+        raise ConflictError(f"the CA has not lost {name}", hint="repeat this without --force")
     if (
         not request.force
         or request.serial
@@ -276,7 +276,7 @@ def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) ->
         or at is None
     ):
         raise _build_guest_not_found_error(guests, name, batch.now)
-    if not lost_history.revoke_name(node, batch, name, request.reason, request.operator):
+    if not lost_history.revoke_name(node, batch, name, request.reason, request.operator, at):
         raise NotFoundError(f"{name} is already revoked", already=True)
     return Ack()
 

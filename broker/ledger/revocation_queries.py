@@ -75,8 +75,11 @@ class RevocationQueries(Store):
         row = self._fetch_one(_LAST_PROMOTION, (member_id,))
         if row is not None and row[0] is not None:
             return int(row[0].split()[0])
+        return int(self.get_first_member_id() == member_id)
+
+    def get_first_member_id(self) -> str | None:
         first = self._fetch_one("SELECT member_id FROM members ORDER BY sequence LIMIT 1")
-        return int(first is not None and first[0] == member_id)
+        return None if first is None else str(first[0])
 
     def count_events_since_last_backup(self, events: Collection[str]) -> int:
         """Count the journal rows of these kinds, and all merged ones, since the last backup."""

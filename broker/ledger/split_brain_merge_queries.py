@@ -118,7 +118,11 @@ class MergeQueries(JournalQueries):
 
     def list_promotion_timestamps(self) -> list[LogicalTimestamp]:
         """Return the logical timestamps of all promotions."""
-        return [stamp for stamp, _ in self._iter_records_for_query(_PROMOTIONS)]
+        return [stamp for stamp, _ in self.list_promotions()]
+
+    def list_promotions(self) -> list[StampedFact]:
+        """Return the records of all promotions, oldest first."""
+        return list(self._iter_records_for_query(_PROMOTIONS))
 
     def list_name_and_account_change_records(self, holder_id: str) -> list[HistoryRecord]:
         """Return the records that set a certificate holder's names or ended an ACME account.

@@ -2,9 +2,12 @@
 
 from collections.abc import Iterable
 
+from broker.election.election import CAUSE_OPERATOR, CAUSE_SILENCE
 from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.node.state import NodeState
-from broker.wire.facts import DashboardAccessWithdrawn, TokenRevoked
+from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
+from broker.units import UnixSeconds
+from broker.wire.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
 
 
 def list_absent(node: NodeState) -> list[str]:
@@ -21,6 +24,23 @@ def list_absent(node: NodeState) -> list[str]:
         and ledger.get_last_term_as_primary(row.member_id)
         and (followers is None or followers.get_durable_sequence(row.host) < term_start)
     ]
+
+
+def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
+    """Return when a primary last failed that is no longer a key holder, and so cannot merge.
+
+    Return None if every certificate that it may have left unreplicated has expired.
+    """
+    ledger, lost_at = node.ledger, None
+    holders = {row.member_id for row in ledger.list_ca_key_holders()}
+    former = ledger.get_first_member_id()
+    for stamp, fact in () if ledger.is_shared else ledger.list_promotions():
+        if isinstance(fact, FailoverPromoted):
+            has_failed = fact.cause in {CAUSE_SILENCE, CAUSE_OPERATOR} and former != fact.member_id
+            if has_failed and former not in holders and now <= stamp.at + GUEST_LIFETIME_S_MAX:
+                lost_at = UnixSeconds(stamp.at)
+            former = fact.member_id
+    return lost_at
 
 
 def must_repeat(node: NodeState, history: Iterable[HistoryRecord]) -> bool:

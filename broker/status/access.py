@@ -60,6 +60,7 @@ def list_access(
         tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
         has_sign_in=roster.ledger.get_login_config() is not None,
         restored_at=lost_history.find_recent_restore(roster.node, caller.now),
+        primary_lost_at=former_primaries.find_recent_loss(roster.node, caller.now),
     )
 
 

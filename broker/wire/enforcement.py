@@ -70,7 +70,8 @@ class AccessView(Reply, frozen=True, tag="access-view"):
     """Up to 200 entries. `unmerged` are absent former primaries, which may have granted more.
 
     `blocked` are the matching people who are blocked already. `restored_at` is the time of a
-    restore, which may have lost devices.
+    restore, which may have lost devices. `primary_lost_at` is that of a failover whose former
+    primary was removed, which may have lost certificates.
     """
 
     access: tuple[Access, ...]
@@ -79,6 +80,7 @@ class AccessView(Reply, frozen=True, tag="access-view"):
     blocked: tuple[ids.Text, ...] = ()
     has_sign_in: bool = False
     restored_at: UnixSeconds | None = None
+    primary_lost_at: UnixSeconds | None = None
 
 
 class EnforcementReport(Body, frozen=True):

@@ -275,7 +275,7 @@ class RevokeGuest(APIRequest[Ack], frozen=True, tag="revoke-guest"):
     With `serial`, only that certificate is revoked. With `account` (an ID or a unique prefix), only
     that ACME account and the certificates that it ordered are. With `compromised`, the keys of the
     revoked certificates are never certified again. With `force`, only a holder of this label that
-    a restore has lost is revoked.
+    the CA has lost is revoked.
     """
 
     label: Host

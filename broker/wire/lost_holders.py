@@ -1,7 +1,7 @@
-"""IDs that stand for the hosts and devices that a restore or a rollback may have lost.
+"""IDs that stand for the hosts and devices that a restore, a rollback or a failover may have lost.
 
 The CA no longer knows their real IDs, so it revokes one that it derives from the name and the time
-of the restore. That ID is stored and distributed like a guest's, even by earlier releases, and
+of the loss. That ID is stored and distributed like a guest's, even by earlier releases, and
 covers every client certificate that was issued for the name before that time.
 """
 

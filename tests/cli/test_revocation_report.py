@@ -11,8 +11,15 @@ from broker.core.caller import Tick
 from broker.errors import BadCredentialError
 from broker.roster import revocation_warnings
 from broker.runtime.exit_codes import Exit
+from broker.wire.base import Reply
 from broker.wire.dashboard import AuthenticateDashboardCertificate, DashboardGrants
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.failover import (
+    PromoteNode,
+    PromotionAnswer,
+    RemoveStandby,
+    StepDown,
+    StepDownAnswer,
+)
 from broker.wire.ids import Service
 from broker.wire.revocation_checks import CheckState, GetCheckState
 from broker.wire.ssh_trust import SSHHostReport
@@ -122,6 +129,28 @@ def test_ssh_revocation_names_the_export_for_machines_without_a_node(
     sign_user(real_mesh["atlas"], "bob", make_ssh_public_key())
     result = certmesh("ssh", "revoke", *target.split(), "--yes", "--wait", "0s")
     assert f"ssh export {krl} -o FILE" in result.err
+
+
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_report_recalls_a_failed_primary_after_its_removal(make_mesh, certmesh, is_planned):
+    mesh = make_mesh("birch", "cedar")
+    mesh.nominate_standby("birch")
+    for label in ("phone", "tablet"):
+        issue(mesh["atlas"].broker, label)
+    mesh.run(3_000)
+    birch = mesh["birch"]
+    if is_planned:
+        mesh["atlas"].ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
+        mesh.run(10_000, until=lambda: mesh.is_active_primary(birch))
+    else:
+        stop_primary_and_await_failover(mesh)
+    revoke = ("--home", str(birch.broker.paths.home), "guest", "revoke", "--yes")
+    with running_console(birch.broker, lambda: mesh.run(mesh.step_ms)):
+        assert "a primary was lost" not in certmesh(*revoke, "phone").err
+        birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Reply)
+        result, forced = certmesh(*revoke, "tablet"), certmesh(*revoke, "lost", "--force")
+    assert forced.status == (Exit.FAILED if is_planned else Exit.OK)
+    assert (result.status, "a primary was lost" in result.err) == (0, not is_planned)
 
 
 @pytest.mark.parametrize("command", ["login block", "ssh revoke"])

@@ -230,6 +230,12 @@ class Report:
                 "if that host returns, repeat this command; if not, the CRL may lack a certificate "
                 f"that it issued, until you run: {self._ctx.format_command('cert revoke FILE')}"
             )
+        if (lost_at := views[0].primary_lost_at) is not None and self.checks is not None:
+            self._ctx.screen.print_note(
+                f"a primary was lost on {format_date(lost_at)}; the CRL and OCSP may lack a "
+                "certificate that it issued just before, until you run: "
+                f"{self._ctx.format_command('cert revoke FILE')}"
+            )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in found:
             if access.name not in self._keep and (

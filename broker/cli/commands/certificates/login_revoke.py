@@ -114,10 +114,11 @@ def revoke(
 
 def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None:
     enforcement.note_lost_certificates(ctx, view.restored_at)
-    if view.restored_at is not None:
+    if view.restored_at is not None or view.primary_lost_at is not None:
+        when = "after its backup" if view.restored_at else "just before its primary was lost"
         ctx.screen.warn(
             ProblemCode.ACCESS_REMAINS,
-            f"the CA cannot list devices that were added after its backup; if {person} has one: "
+            f"the CA cannot list devices that were added {when}; if {person} has one: "
             + ctx.format_command("guest revoke DEVICE --force"),
             person,
         )

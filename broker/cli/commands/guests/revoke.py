@@ -33,7 +33,7 @@ from broker.wire.problems import ProblemCode
 @click.option(
     "--account", default="", metavar="ID", help="Revoke only this ACME account and what it ordered."
 )
-@click.option("--force", is_flag=True, help="Revoke only the device that a restore has lost.")
+@click.option("--force", is_flag=True, help="Revoke only a device that the CA has lost.")
 @compromised_option
 @pass_session
 def revoke(
@@ -72,7 +72,7 @@ def revoke(
 
 
 def _revoke_lost(ctx: CLIContext, request: RevokeGuest) -> bool:
-    target = f"any client certificate for {request.label} from before the restore"
+    target = f"any client certificate for {request.label} that the CA has lost"
     ctx.confirm(f"Revoke {target}?", "nothing was revoked")
     result = ctx.unless_done(lambda: ctx.create_api_client().call(replace(request, force=True)))
     if result is not None and not ctx.json:
