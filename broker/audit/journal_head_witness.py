@@ -15,6 +15,7 @@ from broker.election.inputs import JournalTermAndSequence
 from broker.errors import LedgerDamagedError, MeshError
 from broker.failover.gossip import verify_journal_head
 from broker.ledger.rows import MemberRow
+from broker.node import former_primaries
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
@@ -109,6 +110,9 @@ def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -
     if not audit.node.is_active_primary:
         return
     tracker, grace_ms = audit.witnesses, MISMATCH_GRACE_PERIODS * audit.settings.failover.grace.ms
+    for mismatch in tracker.list_confirmed_mismatches():
+        if _is_settled(audit, mismatch.head, batch.now):
+            tracker.confirm_or_drop_mismatch(mismatch, confirmed=False)
     for mismatch in tracker.list_mismatches_past_grace(now_ms, grace_ms):
         head = mismatch.head
         if (is_present := _journal_contains_head(audit, head)) is None:
@@ -126,6 +130,16 @@ def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -
         tracker.confirm_or_drop_mismatch(mismatch, confirmed=True)
         batch.on_rollback.append(partial(_mark_head_mismatch_unrecorded, audit, mismatch))
         log(EventName.AUDIT_BROKEN, host=mismatch.host, sequence=head.sequence, there=head.hash)
+
+
+def _is_settled(audit: AuditState, head: JournalHeadPosition, now: int) -> bool:
+    """Return whether a failed primary has returned the entry, or was removed without doing so."""
+    if head.primary == audit.node.host or head.term >= audit.ledger.term:
+        return False
+    return bool(_journal_contains_head(audit, head)) or (
+        former_primaries.find_recent_loss(audit.node, now) is not None
+        and head.primary not in audit.node.get_other_key_holder_endpoints()
+    )
 
 
 def _journal_contains_head(audit: AuditState, head: JournalHeadPosition) -> bool | None:

@@ -30,7 +30,7 @@ from broker.health import (
 from broker.health.finding import Finding, Notice, attach
 from broker.health.state import HealthState
 from broker.login.config import iter_login_warnings
-from broker.node import clone_detection, peer_auth
+from broker.node import clone_detection, former_primaries, peer_auth
 from broker.node.clock import make_clock_skew_warning
 from broker.node.presence import compute_heartbeat_timeout_s
 from broker.replication.reviews import iter_review_warnings
@@ -194,13 +194,13 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
     )
     for host in missing[-UNKNOWN_HOSTS_SHOWN:]:
         if peer_auth.has_lost_renewal(health.node, host):
+            wait = "start the former primary, or " * bool(former_primaries.list_absent(health.node))
             yield Finding(
                 ProblemCode.MEMBER_UNKNOWN,
                 f"{host} cannot renew certificates or confirm revocations, because a failover or a "
                 "restore has lost its latest renewal",
                 host,
-                remedy="start the former primary, or re-enroll the host: certmesh invite create "
-                f"{host} --rejoin",
+                remedy=f"{wait}re-enroll the host: certmesh invite create {host} --rejoin",
             )
             continue
         if health.ledger.member_by_host(host):
@@ -265,6 +265,16 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
     ):
         if restore is not None and restore.was_head_lost_in_restore(witness.head):
             continue  # the review of the rollback says so
+        if (former := witness.head.primary) in former_primaries.list_absent(node):
+            yield Finding(
+                ProblemCode.AUDIT_WITNESS_MISMATCH,
+                f"{witness.host} has seen changes that the former primary {former} did not "
+                "replicate, and this host lacks them",
+                witness.host,
+                remedy=f"start {former}; if it is gone, repeat those changes and revoke the "
+                f"certificates that it issued last, then: certmesh standby remove {former}",
+            )
+            continue
         yield Problem(
             ProblemCode.AUDIT_WITNESS_MISMATCH,
             f"{witness.host} recorded audit log entry {witness.head.sequence}, which is missing or "

@@ -16,7 +16,7 @@ from broker.errors import (
 )
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.authority import CAInfoView, LockAuthority
-from broker.wire.base import Ack
+from broker.wire.base import Ack, Reply
 from broker.wire.enforcement import EnforcementView, GetEnforcement
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.failover import (
@@ -167,6 +167,32 @@ def test_member_with_a_lost_renewal_is_reported_as_lacking_revocations_until_the
     assert list_unknown() == ["cedar"]
     mesh["atlas"].down = False
     mesh.run(60_000, until=lambda: not list_unknown())
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_error_about_unreplicated_rows_ends_with_their_merge_or_the_removal(
+    make_mesh: MakeMesh, *, returns: bool
+) -> None:
+    def list_errors():
+        problems = birch.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+        return [one.text for one in problems if one.code == "audit.witness_mismatch"]
+
+    mesh = make_mesh("birch", "cedar", "dune")
+    mesh.nominate_standby("birch")
+    mesh.run(3_000)
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    mesh.partition("atlas", "birch")
+    atlas.ask(Service.CONSOLE, RevokeMember("dune", "stolen", "ann"), RevocationAnswer)
+    mesh.run(3_000)
+    stop_primary_and_await_failover(mesh)
+    mesh.run(30_000, until=list_errors)
+    assert "the former primary atlas did not replicate" in list_errors()[0]
+    if returns:
+        mesh.cuts.clear()
+        atlas.down = False
+    else:
+        birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Reply)
+    mesh.run(30_000, until=lambda: not list_errors())
 
 
 def test_standby_does_not_count_a_revoked_member_as_a_reachable_peer(
