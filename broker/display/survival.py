@@ -29,7 +29,8 @@ def describe(view: StatusView) -> Survival:
     """Return what would happen if the primary failed now, as far as this host can know."""
     node = view.node
     if node.mesh is None or node.put_out:
-        return Survival("This host is not in a mesh, so no CA renews its certificates.", "warn")
+        state = "is not in a mesh" if node.mesh is None else "is not accepted by its mesh"
+        return Survival(f"This host {state}, so no CA renews its certificates.", "warn")
     primary = node.mesh.primary.host if node.mesh.primary else "the primary"
     if node.phase == "suspecting" or any(
         problem.code in _PRIMARY_DOWN and not problem.node

@@ -70,7 +70,7 @@ def print_reach(ctx: CLIContext, reach: CheckReach) -> None:
         ctx.screen.line(f"not verified that the sites ask it (see certmesh doctor): {hosts_text}")
     for hosts, code, state in (
         (reach.lacking, ProblemCode.CHECK_OUTDATED, "does not have the new CRL yet"),
-        (reach.away, ProblemCode.CHECK_OUTDATED, "is offline"),
+        (reach.away, ProblemCode.CHECK_OUTDATED, "is offline or not reporting"),
         (reach.bypassed, ProblemCode.CHECK_BYPASSED, "has a site that does not ask the check"),
     ):
         for host in hosts:

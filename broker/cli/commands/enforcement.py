@@ -125,6 +125,8 @@ class Report:
             # A node does not watch ssh_config, and each user can override it.
             verb = "delivered to" if verifier == "ssh_clients" else "enforced by"
             screen.line(f"{verb} {reach.enforced_by} of {hosts_text}")
+        elif any(others.values()):
+            screen.line(f"{_NOUNS[verifier]}s:")
         for state, hosts in others.items():
             if hosts:
                 screen.line(f"{state} {abbreviate_list(hosts, limit=HOSTS_SHOWN)}")
@@ -165,9 +167,8 @@ class Report:
         self._parts["former_hosts"] = hosts
         if hosts and not self._ctx.json:
             self._ctx.screen.line(
-                f"not counted: the revoked or replaced installations on {abbreviate_list(hosts)}; "
-                "one that still runs admits clients that were revoked later (a host that has "
-                "joined again is counted)"
+                f"not counted: earlier installations on {abbreviate_list(hosts)}, which were "
+                "revoked or replaced and get no revocations; switch off any that still runs"
             )
 
     def _get_wait_ms(self, verifier: Verifier) -> int:

@@ -41,7 +41,7 @@ def _check_updates(node: DoctorContext, setup: SSHSetup) -> Iterator[Finding]:
         detail = "OpenSSH trusts the CA of a mesh that this host is not in"
         yield Finding(NAME, "fail", detail, openssh.DISABLE_HINT)
     elif node.status is not None and node.status.node.put_out:
-        detail = "OpenSSH trusts the CA of a mesh that sends this host no more revocations"
+        detail = "the mesh rejects this host, so OpenSSH may not get its revocations"
         yield Finding(NAME, "fail", detail, f"rejoin the mesh, or: {openssh.DISABLE_HINT}")
     elif not node.settings.ssh.enabled:
         detail = "ssh.enabled is off, so nothing updates the revocation lists"
