@@ -33,7 +33,7 @@ PROVEN_KEYS_MAX = 32
 """Limit on the keys that are revoked along with a member, for the same reason."""
 NEW_KEYS_HINT = (
     "on {host}: create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A; "
-    "sudo certmesh ssh enable"
+    "certmesh ssh enable"
 )
 
 
