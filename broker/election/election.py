@@ -59,6 +59,7 @@ PRIMARY_PHASES = (Phase.PENDING, Phase.SERVING, Phase.CARETAKING)
 STANDBY_PHASES = (Phase.FOLLOWING, Phase.SUSPECTING)
 CAUSE_OPERATOR = "operator"
 CAUSE_SILENCE = "silence"
+PLANNED_EVIDENCE = "planned switchover"
 CAUSE_MISSING_ROWS = "another host may have journal rows that this host lacks"
 
 
@@ -549,7 +550,7 @@ class Election:
     def _build_takeover_promotion(self, inputs: ElectionInputs, now_ms: Millis) -> PromoteEffect:
         old_primary = self.leader.host if self.leader else "the primary"
         if self._silence.left:
-            proof = f"planned switchover from {old_primary} to {self.host}"
+            proof = f"{PLANNED_EVIDENCE} from {old_primary} to {self.host}"
         else:
             proof = describe_takeover_evidence(
                 old_primary, self.silent_ms(now_ms), self._find_nodes_heard_since_outage(now_ms)

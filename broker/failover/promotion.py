@@ -57,7 +57,8 @@ def promote_this_node(
             f"{node.host} cannot take over: {reason}",
             hint="only if that host is gone for good: certmesh standby promote --force"
             if failover.ledger.is_shared
-            else "certmesh standby sync, or --force",
+            else "if the primary is running: certmesh standby sync; if it is gone for good, give "
+            "up its last changes: certmesh standby promote --force",
         )
     silent_ms = election.silent_ms(caller.now_ms)
     is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force

@@ -43,6 +43,7 @@ from broker.sharing.gaps import iter_alert_warnings
 from broker.ssh.health import iter_ssh_ca_warnings
 from broker.units import UnixSeconds
 from broker.wire.deployments import Deployment
+from broker.wire.failover import get_state_code
 from broker.wire.node import OutageToleranceView
 from broker.wire.problems import Problem, ProblemCode
 from broker.wire.watchdog import SupervisedProcessEntry
@@ -242,9 +243,12 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
         silent_s = election.silent_ms(at.now_ms) // 1000
         leader = election.leader.host if election.leader else "the primary"
         blocked = f"; failover is blocked: {election.withheld}" if election.withheld else ""
+        hint = _format_address_hint(health)
+        if get_state_code(election.withheld) == "lagging":
+            hint += "; if it is gone, give up its last changes: certmesh standby promote --force"
         yield Problem(
             ProblemCode.PRIMARY_SILENT,
-            f"{leader} has been offline for {silent_s} s{blocked}; {_format_address_hint(health)}",
+            f"{leader} has been offline for {silent_s} s{blocked}; {hint}",
         )
     else:
         yield from _iter_unreachable_primary(health, at)

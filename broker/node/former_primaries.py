@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from broker.election.election import CAUSE_OPERATOR, CAUSE_SILENCE
+from broker.election.election import CAUSE_OPERATOR, CAUSE_SILENCE, PLANNED_EVIDENCE
 from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.node.state import NodeState
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
@@ -36,7 +36,11 @@ def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
     former = ledger.get_first_member_id()
     for stamp, fact in () if ledger.is_shared else ledger.list_promotions():
         if isinstance(fact, FailoverPromoted):
-            has_failed = fact.cause in {CAUSE_SILENCE, CAUSE_OPERATOR} and former != fact.member_id
+            has_failed = (
+                fact.cause in {CAUSE_SILENCE, CAUSE_OPERATOR}
+                and not fact.evidence.startswith(PLANNED_EVIDENCE)
+                and former != fact.member_id
+            )
             if has_failed and former not in holders and now <= stamp.at + GUEST_LIFETIME_S_MAX:
                 lost_at = UnixSeconds(stamp.at)
             former = fact.member_id

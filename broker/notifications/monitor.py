@@ -5,6 +5,7 @@ These report events. Alerts about lasting problems come from the health verdict.
 
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
+from broker.election.election import CAUSE_OPERATOR, PLANNED_EVIDENCE
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
 from broker.notifications import (
@@ -143,6 +144,10 @@ def _record_promotion_alert(
     standbys = {*notifications.node.get_other_key_holder_endpoints()}
     if fact.cause == "silence" and standbys <= {previous}:
         detail += f" No standby is available until {previous} is back."
+    if fact.cause == CAUSE_OPERATOR and not (
+        notifications.ledger.is_shared or fact.evidence.startswith(PLANNED_EVIDENCE)
+    ):
+        detail += f" {previous} did not hand over, so its last changes may be missing."
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
     is_planned = fact.cause in alerts.PLANNED_CAUSES
