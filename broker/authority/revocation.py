@@ -17,6 +17,7 @@ from broker.core.batch import Batch, StandbyTooOldError
 from broker.errors import ConflictError, CSRRejectedError
 from broker.ledger import inventory
 from broker.ledger.ledger import Ledger
+from broker.ledger.rows import GuestRow
 from broker.node.state import NodeState
 from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
@@ -59,14 +60,24 @@ def record_revocation(
         _revoke_ssh_host_keys(ledger, batch, fact, actor)
     if isinstance(fact, MemberRevoked):
         used = unrecorded.list_presented(ledger, fact.member_id, batch.now)
-        if fact.cause != "left":
-            used |= unrecorded.list_deployed(ledger, fact.member_id, batch.now)
+        used |= unrecorded.list_deployed(ledger, fact.member_id, batch.now)
         revoke_unrecorded(ledger, batch, used, fact.host, actor)
     if isinstance(fact, PersonBlocked):
         revoke_certificates_of_blocked_people(ledger, batch, actor)
     if is_key_compromise(getattr(fact, "reason", "")):
         revoke_certificates_of_compromised_keys(ledger, batch, actor)
     batch.publish(BundleChanged(ledger.get_last_bundle_change_sequence()))
+
+
+def revoke_guest(ledger: Ledger, batch: Batch, guest: GuestRow, reason: str, actor: str) -> None:
+    """Revoke a device or a service on request, with all of its certificates.
+
+    A recovery or a merge must not use this, because the host may have a later grant's certificate.
+    """
+    record_revocation(ledger, batch, GuestRevoked(guest.guest_id, guest.label, reason), actor)
+    if guest.owner and guest.is_active:
+        used = unrecorded.list_deployed(ledger, guest.owner, batch.now, guest.service)
+        revoke_unrecorded(ledger, batch, used, guest.label, actor)
 
 
 def revoke_unrecorded(

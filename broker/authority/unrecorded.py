@@ -2,7 +2,8 @@
 
 A failover or a restore can lose the record of a renewal. Nodes refuse a revoked holder by its ID,
 but the CRL and OCSP go by serial number. The primary learns a member's serial from TLS, and that of
-a service from its host's report. A host can lie, so a report counts only if an operator revokes.
+a service from its host's report. A host can lie, so its report counts only for serials that the
+ledger lacks, and only when its grant or its membership ends, which it cannot repeat by itself.
 """
 
 import msgspec
@@ -41,8 +42,10 @@ def list_presented(ledger: Ledger, member_id: str, now: int) -> Expiries:
 
 def list_deployed(ledger: Ledger, member_id: str, now: int, service: str = "") -> Expiries:
     """Return the unexpired certificates that a member reports for one service, or for all."""
-    return {
-        report.serial: min(report.not_after, now + GUEST_LIFETIME_S_MAX)
-        for report in load_saved_reports_of(ledger, member_id)
-        if service in {"", report.label} and report.not_after and report.not_after >= now
-    }
+    expiries: Expiries = {}
+    for report in load_saved_reports_of(ledger, member_id):
+        if service in {"", report.label}:
+            expiries[report.serial] = report.not_after or 0
+            expiries |= {one.serial: one.not_after for one in report.stored}
+    latest = now + GUEST_LIFETIME_S_MAX
+    return {serial: min(expiry, latest) for serial, expiry in expiries.items() if expiry >= now}

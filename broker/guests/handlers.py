@@ -2,13 +2,12 @@
 
 from msgspec.structs import replace
 
-from broker.authority import guest_text, lost_history, unrecorded
+from broker.authority import guest_text, lost_history, revocation
 from broker.authority.cross_certificate_status import list_external_name_constraint_warnings
 from broker.authority.revocation import (
     format_revocation_reason,
     record_revocation,
     reject_compromised_key,
-    revoke_unrecorded,
 )
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -237,8 +236,8 @@ def handle_revoke_guest_request(
     else:
         return _revoke_whole(guests, batch, guest, reason, request.operator)
     for serial in serials:
-        revocation = GuestRevoked(guest.guest_id, guest.label, reason, serial)
-        record_revocation(ledger, batch, revocation, request.operator)
+        revoked = GuestRevoked(guest.guest_id, guest.label, reason, serial)
+        record_revocation(ledger, batch, revoked, request.operator)
     return Ack()
 
 
@@ -248,11 +247,7 @@ def _revoke_whole(
     if guest.owner and guest.is_active:
         cancel_pending(guests, batch, guest.owner, guest.service)
     if is_new := guest.is_active or is_key_compromise(reason):
-        fact = GuestRevoked(guest.guest_id, guest.label, reason)
-        record_revocation(guests.ledger, batch, fact, operator)
-        if guest.owner:
-            used = unrecorded.list_deployed(guests.ledger, guest.owner, batch.now, guest.service)
-            revoke_unrecorded(guests.ledger, batch, used, guest.label, operator)
+        revocation.revoke_guest(guests.ledger, batch, guest, reason, operator)
     if not (lost_history.revoke_name(guests.node, batch, guest.label, reason, operator) or is_new):
         raise NotFoundError(f"{guest.label} is already revoked", already=True)
     return Ack()

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from broker import errors
 from broker.authority import guest_text, issuance_quota
-from broker.authority.revocation import record_revocation
+from broker.authority.revocation import revoke_guest
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -23,7 +23,6 @@ from broker.node import service_lifetimes
 from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
-from broker.wire.facts import GuestRevoked
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     GetGuest,
@@ -58,6 +57,13 @@ def authorize_member_for_service_certs(
         raise errors.NotFoundError(f"no active host {host!r}", hint="certmesh member list")
     existing = guests.ledger.find_service(member.member_id, request.label)
     if existing is None:
+        report = guests.node.deployments.find_report(member.member_id, request.label)
+        if not request.use and report is not None and report.is_client:
+            raise errors.ConflictError(
+                f"{host} has a client certificate for {request.label}, which a renewal would "
+                "replace with one for a server",
+                hint="repeat this command with --use client, or with --use server if you mean that",
+            )
         spec = grants.NewGuestParams(
             request.label,
             request.names,
@@ -159,6 +165,6 @@ def release_service(
         changed = replace(guest, names=tuple(name for name in guest.names if name not in removed))
         grants.update_names_and_lifetime(guests, batch, caller, changed, member.host)
     else:
-        fact = GuestRevoked(guest.guest_id, guest.label, f"it was removed from {member.host}")
-        record_revocation(guests.ledger, batch, fact, member.host)
+        revoke_guest(guests.ledger, batch, guest, f"it was removed from {member.host}", member.host)
+        is_lost = is_lost and guests.ledger.find_certificate(request.serial) is None
     return ServiceReleased(changed=True, is_serial_unknown=is_lost)

@@ -11,6 +11,7 @@ from broker.wire.replacement import ServiceSetup
 from broker.wire.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
 
 DEPLOYMENTS_MAX = 64
+STORED_MAX = 4
 """Limit on the service certificates in one report. Those that need attention come first."""
 
 DeploymentStep = Literal["", "issue", "copy", "reload", "probe"]
@@ -19,6 +20,13 @@ DeploymentStep = Literal["", "issue", "copy", "reload", "probe"]
 `issue` obtains and stores the certificate, `copy` writes the service's files, `reload` makes the
 service load them, and `probe` checks what its ports present.
 """
+
+
+class StoredCertificate(Body, frozen=True):
+    """A certificate whose key is still on the host."""
+
+    serial: ids.Hex
+    not_after: ids.UnixSeconds
 
 
 class DeploymentReport(Body, frozen=True):
@@ -34,6 +42,9 @@ class DeploymentReport(Body, frozen=True):
     covers its renewal, its names and its CRL, and is null from an older node. `is_down` means that
     the files are in place, but the service is stopped or its port is closed. `fails_crl_test` means
     that it has its certificate, but a port admits revoked clients or refuses valid ones.
+
+    The last two fields matter if the CA has lost its records. `is_client` means that the live
+    certificate is for a client. `stored` are the newest certificates besides the deployed one.
     """
 
     label: ids.Host
@@ -48,6 +59,8 @@ class DeploymentReport(Body, frozen=True):
     verdict: ids.DeploymentState | None = None
     is_down: bool = False
     fails_crl_test: bool = False
+    is_client: bool = False
+    stored: Annotated[tuple[StoredCertificate, ...], Meta(max_length=STORED_MAX)] = ()
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]

@@ -28,7 +28,13 @@ from broker.runtime.paths import Paths
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.settings.sections import RenewalSettings, Settings
 from broker.units import compute_backoff_ms, compute_due_time
-from broker.wire.deployments import DeploymentReport, DeploymentState, DeploymentStep
+from broker.wire.deployments import (
+    STORED_MAX,
+    DeploymentReport,
+    DeploymentState,
+    DeploymentStep,
+    StoredCertificate,
+)
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from workers.renewal import helper_client, logic, probe
@@ -510,7 +516,10 @@ class ServiceRenewer:
         )
         if record is not None:
             report = replace(
-                report, state=record.state, serial=record.in_use, not_after=record.in_use_until
+                self._add_stored_certificates(report, record.in_use),
+                state=record.state,
+                serial=record.in_use,
+                not_after=record.in_use_until,
             )
         if self._trust.error:
             report = replace(report, state="failed")
@@ -525,6 +534,17 @@ class ServiceRenewer:
             is_down=first.is_down,
             fails_crl_test=first.fails_crl_test,
         )
+
+    def _add_stored_certificates(self, report: DeploymentReport, in_use: str) -> DeploymentReport:
+        store = self._deployer.store
+        with contextlib.suppress(OSError):
+            versions = filter(None, map(store.version, reversed(store.list_version_names())))
+            stored = [
+                StoredCertificate(v.serial, v.not_after) for v in versions if v.serial != in_use
+            ]
+            report = replace(report, stored=tuple(stored[:STORED_MAX]))
+        live = store.load_live_certificate()
+        return replace(report, is_client=live is not None and live.is_client)
 
     def _iter_faults(self, record: logic.DeploymentRecord | None) -> Iterator[_Fault]:
         """Yield what is wrong. The first fault decides the state of the service."""

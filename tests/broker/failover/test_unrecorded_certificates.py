@@ -1,15 +1,23 @@
 """A certificate whose record a failover or a restore has lost still ends with its holder."""
 
 import pytest
+from msgspec.structs import replace
 
+from broker.errors import ConflictError
 from broker.pki.crl import list_crl_serials
-from broker.wire.base import Ack
-from broker.wire.deployments import DeploymentReport
+from broker.wire.base import Ack, Reply
+from broker.wire.deployments import (
+    DeploymentReport,
+    DeploymentsView,
+    ListDeployments,
+    StoredCertificate,
+)
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     GuestView,
     IssueServiceCertificate,
+    ReleaseService,
     RevokeGuest,
 )
 from broker.wire.ids import Service
@@ -30,10 +38,16 @@ LOSSES = ["failover", "restore"]
 def renew_service(mesh):
     request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh["cedar"].peer)
     issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
-    report = DeploymentReport("wiki", "served", serial=issued.serial, not_after=issued.not_after)
-    mesh["cedar"].deployments = (report,)
+    served = DeploymentReport("wiki", "served", serial=issued.serial, not_after=issued.not_after)
+    mesh["cedar"].deployments = (served,)
     mesh["cedar"].report_own_certificate()
     return issued.serial
+
+
+def report(mesh, **changes):
+    mesh["cedar"].deployments = (replace(mesh["cedar"].deployments[0], **changes),)
+    mesh["cedar"].report_own_certificate()
+    mesh.run(5_000)
 
 
 def renew_host(mesh):
@@ -115,7 +129,33 @@ def test_lost_certificate_stays_revoked_when_the_former_primary_returns(make_mes
     assert is_on_crl(primary, serial)
 
 
-def test_host_cannot_have_a_serial_revoked_by_reporting_it_and_leaving(make_mesh):
+@pytest.mark.parametrize("revoke", [revoke_host, revoke_service])
+def test_lost_certificate_is_revoked_while_its_key_remains_after_a_renewal(make_mesh, revoke):
+    mesh, primary, serial = lose(make_mesh, "restore", renew_service)
+    (lost,) = mesh["cedar"].deployments
+    renew_service(mesh)
+    report(mesh, stored=(StoredCertificate(lost.serial, lost.not_after),))
+    revoke(primary)
+    assert is_on_crl(primary, serial)
+
+
+def test_new_grant_does_not_turn_a_client_into_a_server_by_default(make_mesh):
+    mesh, primary, _ = lose(make_mesh, "failover", renew_service)
+    report(mesh, label="job", is_client=True)
+    entries = primary.ask(Service.CONSOLE, ListDeployments("cedar"), DeploymentsView).deployments
+    assert "--name NAME --use client" in next(one.hint for one in entries if one.name == "job")
+    grant = AuthorizeServiceCertificate("job", ("job.home.arpa",), None, "cedar", "ann")
+    with pytest.raises(ConflictError, match="client certificate"):
+        primary.ask(Service.CONSOLE, grant, GuestView)
+    view = primary.ask(Service.CONSOLE, replace(grant, use="client"), GuestView)
+    assert view.guest.use == "client"
+
+
+@pytest.mark.parametrize("leaves", [True, False])
+def test_lost_certificate_is_revoked_when_its_host_gives_it_up(make_mesh, leaves):
     mesh, primary, serial = lose(make_mesh, "failover", renew_service)
-    primary.ask(Service.GATEWAY, LeaveMesh(mesh["cedar"].peer), Ack)
-    assert not is_on_crl(primary, serial)
+    peer = mesh["cedar"].peer
+    request = LeaveMesh(peer) if leaves else ReleaseService("wiki", peer=peer, serial=serial)
+    reply = primary.ask(Service.GATEWAY, request, Reply)
+    assert is_on_crl(primary, serial)
+    assert leaves or not reply.is_serial_unknown

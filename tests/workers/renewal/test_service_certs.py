@@ -119,6 +119,21 @@ def test_ca_rollover_renews_a_service_certificate_only_once(
     assert harness.sign_count == 2
 
 
+def test_report_names_the_replaced_certificate_whose_key_remains(
+    clock: FakeClock, harness: ServiceCertHarness
+) -> None:
+    harness.configure()
+    assert harness.renew_due_and_get_error() == ""
+    first = harness.report
+    clock.advance(25 * DAY_S * 1000)
+    assert harness.renew_due_and_get_error() == ""
+    second = harness.report
+    assert (first.stored, second.is_client) == ((), False)
+    assert [(one.serial, one.not_after) for one in second.stored] == [
+        (first.serial, first.not_after)
+    ]
+
+
 def test_missing_target_directory_is_recorded_as_an_error(
     harness: ServiceCertHarness, home: Path
 ) -> None:

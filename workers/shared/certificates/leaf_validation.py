@@ -196,6 +196,10 @@ def _find_chain_problems(
     return []
 
 
+def is_only_for_clients(leaf: x509.Certificate) -> bool:
+    return _get_extended_key_usages(leaf) == (ExtendedKeyUsageOID.CLIENT_AUTH,)
+
+
 def _get_extended_key_usages(leaf: x509.Certificate) -> tuple[x509.ObjectIdentifier, ...]:
     try:
         return tuple(leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value)

@@ -39,6 +39,7 @@ class LiveCertificate(msgspec.Struct, frozen=True):
     not_after: UnixSeconds
     sans: tuple[str, ...]
     directory: Path
+    is_client: bool = False
 
     @property
     def cert(self) -> Path:
@@ -145,6 +146,7 @@ def _load_version(host: str, directory: Path) -> LiveCertificate | None:
         not_after=leaf_validation.to_unix_seconds(leaf.not_valid_after_utc),
         sans=get_sans(leaf),
         directory=directory,
+        is_client=leaf_validation.is_only_for_clients(leaf),
     )
 
 
