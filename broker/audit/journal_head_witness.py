@@ -138,7 +138,7 @@ def _is_settled(audit: AuditState, head: JournalHeadPosition, now: int) -> bool:
         return False
     return bool(_journal_contains_head(audit, head)) or (
         former_primaries.find_recent_loss(audit.node, now) is not None
-        and head.primary not in audit.node.get_other_key_holder_endpoints()
+        and head.primary not in former_primaries.list_absent(audit.node)
     )
 
 

@@ -40,7 +40,7 @@ PAGE_BYTES_MAX = 200_000
 REASON_LENGTH_MAX = 400
 SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
 REVOKED = "the deployed certificate was revoked"
-NOT_GRANTED = "the CA has no grant for it, as after a restore from an earlier backup"
+NOT_GRANTED = "the CA has no grant for it, as after a restore or a failover"
 
 
 @handler(by=Service.CONSOLE, reads=True)

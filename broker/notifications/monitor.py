@@ -144,13 +144,14 @@ def _record_promotion_alert(
     standbys = {*notifications.node.get_other_key_holder_endpoints()}
     if fact.cause == "silence" and standbys <= {previous}:
         detail += f" No standby is available until {previous} is back."
-    if fact.cause == CAUSE_OPERATOR and not (
+    is_forced = fact.cause == CAUSE_OPERATOR and not (
         notifications.ledger.is_shared or fact.evidence.startswith(PLANNED_EVIDENCE)
-    ):
+    )
+    if is_forced:
         detail += f" {previous} did not hand over, so its last changes may be missing."
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
-    is_planned = fact.cause in alerts.PLANNED_CAUSES
+    is_planned = fact.cause in alerts.PLANNED_CAUSES and not is_forced
     step = alerts.PLANNED_PROMOTION_STEP if is_planned else alerts.UNPLANNED_PROMOTION_STEP
     about = f"term-{notifications.ledger.term}"
     _save_alert(
