@@ -17,6 +17,7 @@ from broker.login import blocks, logic
 from broker.node import former_primaries
 from broker.roster import sessions
 from broker.roster.state import RosterState
+from broker.ssh.health import is_ssh_in_use
 from broker.wire import enforcement as wire
 from broker.wire.ids import Service
 
@@ -59,6 +60,7 @@ def list_access(
         searched,
         tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
         has_sign_in=roster.ledger.get_login_config() is not None,
+        has_ssh=is_ssh_in_use(roster.node),
         restored_at=lost_history.find_recent_restore(roster.node, caller.now),
         primary_lost_at=former_primaries.find_recent_loss(roster.node, caller.now),
     )

@@ -81,6 +81,7 @@ class AccessView(Reply, frozen=True, tag="access-view"):
     has_sign_in: bool = False
     restored_at: UnixSeconds | None = None
     primary_lost_at: UnixSeconds | None = None
+    has_ssh: bool = False
 
 
 class EnforcementReport(Body, frozen=True):

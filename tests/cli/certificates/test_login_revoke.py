@@ -8,6 +8,7 @@ from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
 from broker.errors import ForbiddenError, MalformedMessageError
 from broker.ledger.ssh import SSHQueries
+from broker.node import former_primaries
 from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
@@ -154,6 +155,24 @@ def test_device_added_since_a_restore_may_have_a_lost_namesake(
     done = certmesh(group, "revoke", "tablet", "--yes")
     assert done.err.count("cert revoke FILE") == 1
     assert "all its certificates" not in done.out
+
+
+@pytest.mark.parametrize("loss", ["", "restore", "removed primary", "absent primary"])
+def test_ssh_user_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkeypatch, loss):
+    sign_user(real_broker, "bob", make_ssh_public_key())
+    certmesh("token", "create", "dora")
+    at = wall_clock_s() - 3_600
+    if loss == "restore":
+        monkeypatch.setattr(NodeState, "restored_at", lambda _: at)
+    elif loss == "removed primary":
+        monkeypatch.setattr(former_primaries, "find_recent_loss", lambda *_: at)
+    elif loss:
+        monkeypatch.setattr(former_primaries, "list_absent", lambda _: ["birch"])
+    assert certmesh("login", "revoke", "dora", "--dry-run").status == Exit.OK
+    assert not revocation.is_label_revoked(real_broker.ledger, "dora")
+    assert certmesh("login", "revoke", "dora", "--yes").status == Exit.OK
+    revoked = [revocation.is_label_revoked(real_broker.ledger, one) for one in ("dora", "bob")]
+    assert revoked == [bool(loss), False]
 
 
 @pytest.mark.parametrize("group", ["guest", "member"])

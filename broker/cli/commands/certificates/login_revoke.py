@@ -4,6 +4,7 @@ A similar name may be somebody else's, and most revocations are permanent. Acces
 only if the operator typed its exact name, or answered a question about that one item.
 """
 
+import re
 import shlex
 from functools import partial
 from typing import Any
@@ -31,11 +32,12 @@ from broker.wire.guests import RevokeGuest
 from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
 from broker.wire.reasons import Reason
-from broker.wire.ssh import RevokeSSHUser
+from broker.wire.ssh import NAME_PATTERN, RevokeSSHUser
 from broker.wire.tokens import RevokeToken
 
 _GROUPS = frozenset({"login", "ssh", "guest", "token"})
 """The command groups that manage the access that ends here."""
+_LOST_SSH_USER = "possibly lost SSH user"
 _VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
 """Every run asks all of these, because an earlier command may have ended part of the access."""
 
@@ -79,6 +81,7 @@ def revoke(
     found = [one for one in found if one.name not in keep]
     chosen = _choose(ctx, found, names, dry_run=dry_run)
     _require_exact_blocks(api, chosen)
+    lost = _choose_lost_ssh_users(ctx, view, names - set(keep), chosen)
     unmatched = sorted(set(also) - {one.name for one in chosen})
     for name in unmatched if is_known else dict.fromkeys((person, *unmatched)):
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
@@ -88,9 +91,9 @@ def revoke(
     payload = {"person": person, "access": list(map(to_json_value, chosen)), "changed": False}
     status: int = Exit.OK if is_known and not unmatched and not may_sign_in else Exit.ATTENTION
     if not dry_run:
-        if chosen:
+        if chosen or lost:
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
-        results = [_try_end(ctx, api, one, reason) for one in chosen]
+        results = [_try_end(ctx, api, one, reason) for one in (*chosen, *lost)]
         blind = sum(one["code"] == ProblemCode.LOGIN_BLOCK_UNMATCHED for one in ctx.screen.problems)
         has_ended = all(results) and len(chosen) > blind
         reporter = enforcement.Report(ctx, wait.ms, has_match=has_ended, keep=keep)
@@ -199,6 +202,25 @@ def _choose(
     return chosen
 
 
+def _choose_lost_ssh_users(
+    ctx: CLIContext, view: AccessView, names: set[str], chosen: list[Access]
+) -> list[Access]:
+    """Return the named SSH users that the CA may have signed and lost, and print that plan."""
+    if not (view.has_ssh and (view.restored_at or view.primary_lost_at or view.unmerged)):
+        return []
+    groups = {(_get_group(one), one.name) for one in chosen}
+    lost = [
+        Access(_LOST_SSH_USER, name, f"ssh revoke {name} --force")
+        for name in sorted(names)
+        if re.fullmatch(NAME_PATTERN, name) and ("ssh", name) not in groups
+        # This would also block an address, which must have matched for that.
+        if "@" not in name or ("login", name) in groups
+    ]
+    for one in () if ctx.json else lost:
+        ctx.screen.line(f"to end: {one.what} {one.name}")
+    return lost
+
+
 def _require_exact_blocks(api: APIClient, chosen: list[Access]) -> None:
     """A block covers every account that has used the name, so all of them must be chosen."""
     people = {one.name for one in chosen if _get_group(one) == "login"}
@@ -255,7 +277,8 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
                 ssh_revoke.warn_of_unmatched_block(ctx, access.name)
                 return False
         case "ssh":
-            answer = api.call(RevokeSSHUser(access.name, reason=reason))
+            is_lost = access.what == _LOST_SSH_USER
+            answer = api.call(RevokeSSHUser(access.name, reason=reason, force=is_lost))
             ssh_revoke.report_omissions(ctx, answer, access.name)
             return answer.covers_keys
         case "guest":
