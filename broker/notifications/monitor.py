@@ -148,7 +148,10 @@ def _record_promotion_alert(
         notifications.ledger.is_shared or fact.evidence.startswith(PLANNED_EVIDENCE)
     )
     if is_forced:
-        detail += f" {previous} did not hand over, so its last changes may be missing."
+        detail = (
+            f"An operator made {fact.host} the primary. {previous} did not hand over, so its last "
+            "changes may be missing."
+        )
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
     is_planned = fact.cause in alerts.PLANNED_CAUSES and not is_forced
