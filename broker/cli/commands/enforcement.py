@@ -126,7 +126,7 @@ class Report:
             verb = "delivered to" if verifier == "ssh_clients" else "enforced by"
             screen.line(f"{verb} {reach.enforced_by} of {hosts_text}")
         elif any(others.values()):
-            screen.line(f"{_NOUNS[verifier]}s:")
+            screen.line(f"some {_NOUNS[verifier]}s may not have the newest revocations:")
         for state, hosts in others.items():
             if hosts:
                 screen.line(f"{state} {abbreviate_list(hosts, limit=HOSTS_SHOWN)}")
@@ -235,7 +235,7 @@ class Report:
             self._ctx.screen.print_note(
                 f"a primary was lost on {format_date(lost_at)}; the CRL and OCSP may lack a "
                 "certificate that it issued just before, until you run: "
-                f"{self._ctx.format_command('cert revoke FILE')}"
+                f"{self._ctx.format_command('cert revoke FILE')}, or give its serial instead"
             )
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in found:

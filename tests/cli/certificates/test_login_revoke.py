@@ -12,6 +12,7 @@ from broker.node import former_primaries
 from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
+from broker.wire import lost_holders
 from broker.wire.guests import RevokeGuest
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
@@ -158,7 +159,7 @@ def test_device_added_since_a_restore_may_have_a_lost_namesake(
 
 
 @pytest.mark.parametrize("loss", ["", "restore", "removed primary", "absent primary"])
-def test_ssh_user_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkeypatch, loss):
+def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkeypatch, loss):
     sign_user(real_broker, "bob", make_ssh_public_key())
     certmesh("token", "create", "dora")
     at = wall_clock_s() - 3_600
@@ -173,6 +174,8 @@ def test_ssh_user_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monk
     assert certmesh("login", "revoke", "dora", "--yes").status == Exit.OK
     revoked = [revocation.is_label_revoked(real_broker.ledger, one) for one in ("dora", "bob")]
     assert revoked == [bool(loss), False]
+    has_ended = real_broker.ledger.is_guest_revoked(lost_holders.make_id("dora", at))
+    assert has_ended == (loss in {"restore", "removed primary"})
 
 
 @pytest.mark.parametrize("group", ["guest", "member"])

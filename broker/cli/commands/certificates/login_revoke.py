@@ -29,6 +29,7 @@ from broker.errors import (
 from broker.runtime.exit_codes import Exit
 from broker.wire.enforcement import Access, AccessView, ListAccess
 from broker.wire.guests import RevokeGuest
+from broker.wire.hostname import is_dns_name
 from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
 from broker.wire.reasons import Reason
@@ -37,7 +38,7 @@ from broker.wire.tokens import RevokeToken
 
 _GROUPS = frozenset({"login", "ssh", "guest", "token"})
 """The command groups that manage the access that ends here."""
-_LOST_SSH_USER = "possibly lost SSH user"
+_LOST_SSH_USER, _LOST_DEVICE = "possibly lost SSH user", "possibly lost device"
 _VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
 """Every run asks all of these, because an earlier command may have ended part of the access."""
 
@@ -81,7 +82,10 @@ def revoke(
     found = [one for one in found if one.name not in keep]
     chosen = _choose(ctx, found, names, dry_run=dry_run)
     _require_exact_blocks(api, chosen)
-    lost = _choose_lost_ssh_users(ctx, view, names - set(keep), chosen)
+    lost = _list_lost_ssh_users(view, names - set(keep), chosen)
+    lost += _list_lost_devices(view, names - set(keep), found)
+    for one in () if ctx.json else lost:
+        ctx.screen.line(f"to end: {one.what} {one.name}")
     unmatched = sorted(set(also) - {one.name for one in chosen})
     for name in unmatched if is_known else dict.fromkeys((person, *unmatched)):
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
@@ -121,8 +125,8 @@ def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None
         when = "after its backup" if view.restored_at else "just before its primary was lost"
         ctx.screen.warn(
             ProblemCode.ACCESS_REMAINS,
-            f"the CA cannot list devices that were added {when}; if {person} has one: "
-            + ctx.format_command("guest revoke DEVICE --force"),
+            f"the CA cannot list devices that were added {when}; if {person} has one under "
+            "another name: " + ctx.format_command("guest revoke DEVICE --force"),
             person,
         )
 
@@ -158,7 +162,8 @@ def _list_sign_ins(view: AccessView, person: str, names: set[str]) -> list[Acces
 
 def _report_open_sign_in(ctx: CLIContext, view: AccessView, person: str) -> None:
     address = shlex.quote(person) if "@" in person else "ADDRESS"
-    text = f"{person} may still sign in; to refuse that: "
+    also = ", or use a sign-in that the CA has lost" if _may_have_lost_records(view) else ""
+    text = f"{person} may still sign in{also}; to refuse that: "
     text += ctx.format_command(f"login block {address} --force")
     if view.blocked:
         text = f"unless {person} is {' or '.join(view.blocked)}, who is blocked, {text}"
@@ -202,23 +207,34 @@ def _choose(
     return chosen
 
 
-def _choose_lost_ssh_users(
-    ctx: CLIContext, view: AccessView, names: set[str], chosen: list[Access]
-) -> list[Access]:
-    """Return the named SSH users that the CA may have signed and lost, and print that plan."""
-    if not (view.has_ssh and (view.restored_at or view.primary_lost_at or view.unmerged)):
+def _may_have_lost_records(view: AccessView) -> bool:
+    return bool(view.restored_at or view.primary_lost_at or view.unmerged)
+
+
+def _list_lost_ssh_users(view: AccessView, names: set[str], chosen: list[Access]) -> list[Access]:
+    """Return the named SSH users that the CA may have signed and lost."""
+    if not (view.has_ssh and _may_have_lost_records(view)):
         return []
     groups = {(_get_group(one), one.name) for one in chosen}
-    lost = [
+    return [
         Access(_LOST_SSH_USER, name, f"ssh revoke {name} --force")
         for name in sorted(names)
         if re.fullmatch(NAME_PATTERN, name) and ("ssh", name) not in groups
         # This would also block an address, which must have matched for that.
         if "@" not in name or ("login", name) in groups
     ]
-    for one in () if ctx.json else lost:
-        ctx.screen.line(f"to end: {one.what} {one.name}")
-    return lost
+
+
+def _list_lost_devices(view: AccessView, names: set[str], found: list[Access]) -> list[Access]:
+    """Return the named devices that the CA may have lost. A dashboard certificate is one too."""
+    if not (view.restored_at or view.primary_lost_at):
+        return []
+    known = {one.name for one in found if _get_group(one) not in {"login", "ssh", "token"}}
+    return [
+        Access(_LOST_DEVICE, name, f"guest revoke {name} --force")
+        for name in sorted(names - known)
+        if is_dns_name(name) and name.islower()
+    ]
 
 
 def _require_exact_blocks(api: APIClient, chosen: list[Access]) -> None:
@@ -282,7 +298,7 @@ def _end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bool:
             ssh_revoke.report_omissions(ctx, answer, access.name)
             return answer.covers_keys
         case "guest":
-            api.call(RevokeGuest(access.name, reason))
+            api.call(RevokeGuest(access.name, reason, force=access.what == _LOST_DEVICE))
         case _:
             api.call(RevokeToken(access.name))
     return True
