@@ -137,7 +137,7 @@ def _is_settled(audit: AuditState, head: JournalHeadPosition, now: int) -> bool:
     if head.primary == audit.node.host or head.term >= audit.ledger.term:
         return False
     return bool(_journal_contains_head(audit, head)) or (
-        former_primaries.find_recent_loss(audit.node, now) is not None
+        former_primaries.find_unmerged_failure(audit.node, now) is not None
         and head.primary not in former_primaries.list_absent(audit.node)
     )
 

@@ -79,7 +79,7 @@ def find_recent_restore(node: NodeState, now: int) -> UnixSeconds | None:
 
 def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
     """Like `find_recent_restore`, but also count a failed primary that was removed."""
-    times = find_recent_restore(node, now), former_primaries.find_recent_loss(node, now)
+    times = find_recent_restore(node, now), former_primaries.find_unmerged_failure(node, now)
     return max(filter(None, times), default=None)
 
 

@@ -26,7 +26,12 @@ def list_absent(node: NodeState) -> list[str]:
     ]
 
 
-def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
+def is_forced(fact: FailoverPromoted) -> bool:
+    """Return whether an operator promoted a standby although the primary did not hand over."""
+    return fact.cause == CAUSE_OPERATOR and not fact.evidence.startswith(PLANNED_EVIDENCE)
+
+
+def find_unmerged_failure(node: NodeState, now: int) -> UnixSeconds | None:
     """Return when a primary last failed that is no longer a key holder, and so cannot merge.
 
     Return None if every certificate that it may have left unreplicated has expired.
@@ -36,10 +41,8 @@ def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
     former = ledger.get_first_member_id()
     for stamp, fact in () if ledger.is_shared else ledger.list_promotions():
         if isinstance(fact, FailoverPromoted):
-            has_failed = (
-                fact.cause in {CAUSE_SILENCE, CAUSE_OPERATOR}
-                and not fact.evidence.startswith(PLANNED_EVIDENCE)
-                and former != fact.member_id
+            has_failed = former != fact.member_id and (
+                fact.cause == CAUSE_SILENCE or is_forced(fact)
             )
             if has_failed and former not in holders and now <= stamp.at + GUEST_LIFETIME_S_MAX:
                 lost_at = UnixSeconds(stamp.at)

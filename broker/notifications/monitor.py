@@ -5,9 +5,9 @@ These report events. Alerts about lasting problems come from the health verdict.
 
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
-from broker.election.election import CAUSE_OPERATOR, PLANNED_EVIDENCE
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
+from broker.node import former_primaries
 from broker.notifications import (
     alert_sources,
     deduplication,
@@ -144,9 +144,7 @@ def _record_promotion_alert(
     standbys = {*notifications.node.get_other_key_holder_endpoints()}
     if fact.cause == "silence" and standbys <= {previous}:
         detail += f" No standby is available until {previous} is back."
-    is_forced = fact.cause == CAUSE_OPERATOR and not (
-        notifications.ledger.is_shared or fact.evidence.startswith(PLANNED_EVIDENCE)
-    )
+    is_forced = former_primaries.is_forced(fact) and not notifications.ledger.is_shared
     if is_forced:
         detail = (
             f"An operator made {fact.host} the primary. {previous} did not hand over, so its last "

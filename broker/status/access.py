@@ -62,7 +62,7 @@ def list_access(
         has_sign_in=roster.ledger.get_login_config() is not None,
         has_ssh=is_ssh_in_use(roster.node),
         restored_at=lost_history.find_recent_restore(roster.node, caller.now),
-        primary_lost_at=former_primaries.find_recent_loss(roster.node, caller.now),
+        primary_lost_at=former_primaries.find_unmerged_failure(roster.node, caller.now),
     )
 
 

@@ -7,13 +7,15 @@ from typing import get_args
 import pytest
 
 from broker.display.health import collect_health_problems
+from broker.errors import WithheldError
 from broker.notifications.logic.messages import TEXTS
 from broker.settings.sections import NotifySettings
-from broker.wire.base import Ack
-from broker.wire.failover import RemoveStandby, StepDown, StepDownAnswer
+from broker.wire.base import Ack, Reply
+from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.notifications import NoticeEvent
+from broker.wire.roster import RevokeMember
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.notification_helpers import (
@@ -171,3 +173,25 @@ def test_timer_member_warns_about_a_dead_standby_in_every_later_run(
     assert run_once_from_timer() == ()
     redundant["birch"].down = True
     assert run_once_from_timer() == ()  # the earlier silence has been forgotten
+
+
+@pytest.mark.long
+def test_lagging_standby_advises_a_forced_takeover_whose_alert_is_a_warning(redundant):
+    atlas, birch = redundant["atlas"], redundant["birch"]
+    redundant.join("pi", 9)
+    redundant.run(2_000)
+    redundant.partition("atlas", "birch")
+    atlas.ask(Service.CONSOLE, RevokeMember("pi", "stolen", "ann"), Reply)
+    redundant.run(DETECTION_MS)
+    atlas.down = True
+    redundant.run(DETECTION_MS)
+    problems = birch.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    assert "promote --force" in next(one.text for one in problems if one.code == "primary.silent")
+    with pytest.raises(WithheldError) as refused:
+        birch.ask(Service.CONSOLE, PromoteNode(), Reply)
+    assert "promote --force" in refused.value.hint
+    birch.ask(Service.CONSOLE, PromoteNode(force=True), Reply)
+    redundant.run(DETECTION_MS)
+    (alert,) = (one for one in list_notifications(birch) if one.event == "failover.promoted")
+    assert alert.severity == "warning"
+    assert "did not hand over" in alert.detail

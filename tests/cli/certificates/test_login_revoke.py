@@ -166,7 +166,7 @@ def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkey
     if loss == "restore":
         monkeypatch.setattr(NodeState, "restored_at", lambda _: at)
     elif loss == "removed primary":
-        monkeypatch.setattr(former_primaries, "find_recent_loss", lambda *_: at)
+        monkeypatch.setattr(former_primaries, "find_unmerged_failure", lambda *_: at)
     elif loss:
         monkeypatch.setattr(former_primaries, "list_absent", lambda _: ["birch"])
     assert certmesh("login", "revoke", "dora", "--dry-run").status == Exit.OK
