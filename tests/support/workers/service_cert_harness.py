@@ -39,6 +39,7 @@ class ServiceCertHarness:
         self._created = create_test_ca(now=wall_clock_s() - DAY_S)
         self._issuer, root = make_issuer_for_ca(self._created), self._created.root
         self.renew_at, self.primary = 0.667, None
+        self.use = "server"
         self.others: tuple[str, ...] = ()
         self._make: Callable[[], ServiceCertManager] = lambda: ServiceCertManager(
             paths,
@@ -61,7 +62,7 @@ class ServiceCertHarness:
         self.services, self.refuses, self.sign_count = self._make(), False, 0
 
     def sign_service_csr(self, _label: str, body: RenewServiceBody) -> IssuedCertificateChain:
-        """Sign the CSR as a server-only guest certificate."""
+        """Sign the CSR as a guest certificate."""
         if body.unless_names_match and self.names == self._issued_names:
             raise RenewalNotDueError("the names have not changed")
         self._issued_names = self.names
@@ -77,7 +78,7 @@ class ServiceCertHarness:
             not_after=now + 30 * DAY_S,
             mesh_id="ab",
             guest_id="cd",
-            use="server",
+            use=self.use,
             wildcards=True,
         )
         leaf = self._issuer.sign_guest_certificate(parse_csr(body.csr), profile)

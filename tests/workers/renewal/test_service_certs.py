@@ -134,6 +134,13 @@ def test_report_names_the_replaced_certificate_whose_key_remains(
     ]
 
 
+@pytest.mark.parametrize("use", ["server", "client"])
+def test_report_says_whether_the_certificate_is_only_for_clients(harness, use):
+    harness.use = use
+    assert harness.add() == ""
+    assert harness.report.is_client is (use == "client")
+
+
 def test_missing_target_directory_is_recorded_as_an_error(
     harness: ServiceCertHarness, home: Path
 ) -> None:
