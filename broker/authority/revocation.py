@@ -37,6 +37,8 @@ from broker.wire.ssh_trust import RevokedSSHSerial, SSHUsage
 
 RECOVERY_ACTOR = "recovery"
 SAME_KEY_REASON = "its key was revoked as compromised"
+HINTED_MAX = 14
+"""How many commands with a serial number fit into a hint."""
 
 
 class CannotRevokeOwnCertificateError(ConflictError):
@@ -59,8 +61,7 @@ def record_revocation(
     if isinstance(fact, MemberRevoked) and fact.cause == "revoked" and actor != RECOVERY_ACTOR:
         _revoke_ssh_host_keys(ledger, batch, fact, actor)
     if isinstance(fact, MemberRevoked):
-        used = unrecorded.list_presented(ledger, fact.member_id, batch.now)
-        used |= unrecorded.list_deployed(ledger, fact.member_id, batch.now)
+        used = unrecorded.list_all(ledger, fact.member_id, batch.now)
         revoke_unrecorded(ledger, batch, used, fact.host, actor)
     if isinstance(fact, PersonBlocked):
         revoke_certificates_of_blocked_people(ledger, batch, actor)
@@ -83,12 +84,26 @@ def revoke_guest(ledger: Ledger, batch: Batch, guest: GuestRow, reason: str, act
 def revoke_unrecorded(
     ledger: Ledger, batch: Batch, used: unrecorded.Expiries, holder: str, actor: str
 ) -> None:
-    """Revoke those of a revoked holder's certificates that the ledger has no record of."""
+    """Revoke those of a revoked holder's certificates that the ledger has no record of.
+
+    An outdated standby prevents this, so an operator's request must end with `require_recorded`.
+    """
     for serial, expiry in used.items():
-        if serial and ledger.find_certificate(serial) is None:
+        if ledger.find_certificate(serial) is None:
             fact = CertificateRevoked(serial, UnixSeconds(expiry), f"{holder} was revoked")
             with suppress(StandbyTooOldError):
                 record_revocation(ledger, batch, fact, actor, may_overfill=True)
+
+
+def require_recorded(ledger: Ledger, used: unrecorded.Expiries, holder: str) -> None:
+    """Raise `StandbyTooOldError` if `revoke_unrecorded` had to skip one of these certificates."""
+    if skipped := [serial for serial in used if ledger.find_certificate(serial) is None]:
+        commands = "; ".join(f"certmesh cert revoke {serial}" for serial in skipped[:HINTED_MAX])
+        raise StandbyTooOldError(
+            f"{holder} is revoked, but the CRL lacks {len(skipped)} of its certificates: the CA "
+            "has lost their records, and a standby's release cannot replicate such a revocation",
+            hint=f"upgrade or remove that standby, and then run: {commands}",
+        )
 
 
 def _revoke_ssh_host_keys(ledger: Ledger, batch: Batch, member: MemberRevoked, actor: str) -> None:

@@ -48,4 +48,9 @@ def list_deployed(ledger: Ledger, member_id: str, now: int, service: str = "") -
             expiries[report.serial] = report.not_after or 0
             expiries |= {one.serial: one.not_after for one in report.stored}
     latest = now + GUEST_LIFETIME_S_MAX
-    return {serial: min(expiry, latest) for serial, expiry in expiries.items() if expiry >= now}
+    return {serial: min(end, latest) for serial, end in expiries.items() if serial and end >= now}
+
+
+def list_all(ledger: Ledger, member_id: str, now: int) -> Expiries:
+    """Return the certificates that a member has presented, and those of all its services."""
+    return list_presented(ledger, member_id, now) | list_deployed(ledger, member_id, now)

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.authority import guest_text, lost_history, revocation
+from broker.authority import guest_text, lost_history, revocation, unrecorded
 from broker.authority.cross_certificate_status import list_external_name_constraint_warnings
 from broker.authority.revocation import (
     format_revocation_reason,
@@ -22,6 +22,7 @@ from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.node import former_primaries, service_lifetimes
+from broker.node.deployments import save_changed_reports
 from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
 from broker.renewal.deployed_certificates import list_certificates_in_use_by
@@ -244,12 +245,16 @@ def handle_revoke_guest_request(
 def _revoke_whole(
     guests: GuestState, batch: Batch, guest: GuestRow, reason: str, operator: str
 ) -> Ack:
+    used: unrecorded.Expiries = {}
     if guest.owner and guest.is_active:
         cancel_pending(guests, batch, guest.owner, guest.service)
+        save_changed_reports(guests.node, batch)
+        used = unrecorded.list_deployed(guests.ledger, guest.owner, batch.now, guest.service)
     if is_new := guest.is_active or is_key_compromise(reason):
         revocation.revoke_guest(guests.ledger, batch, guest, reason, operator)
     if not (lost_history.revoke_name(guests.node, batch, guest.label, reason, operator) or is_new):
         raise NotFoundError(f"{guest.label} is already revoked", already=True)
+    revocation.require_recorded(guests.ledger, used, guest.label)
     return Ack()
 
 

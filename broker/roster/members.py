@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.authority import expiry_dates, guest_text, lost_history, unrecorded
-from broker.authority.revocation import record_revocation
+from broker.authority.revocation import record_revocation, require_recorded
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -15,6 +15,7 @@ from broker.errors import ConflictError, NotFoundError
 from broker.ledger.roster_queries import NEVER
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node import peer_auth
+from broker.node.deployments import save_changed_reports
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.replication.long_poll import count_live_and_caught_up_standbys
 from broker.roster import replacement
@@ -231,12 +232,16 @@ def revoke_member(
             hint=f"hand over first: certmesh standby step-down, on {member.host}; or destroy the "
             f"CA: certmesh ca destroy, on {member.host}",
         )
+    used: unrecorded.Expiries = {}
     if member.state != "revoked" and not request.dry_run:
+        save_changed_reports(roster.node, batch)
+        used = unrecorded.list_all(roster.ledger, member.member_id, batch.now)
         fact = MemberRevoked(member.member_id, member.host, request.reason)
         record_revocation(roster.ledger, batch, fact, request.operator)
     is_new = not request.dry_run and lost_history.revoke_name(
         roster.node, batch, member.host, request.reason, request.operator
     )
+    require_recorded(roster.ledger, used, member.host)
     if member.state == "revoked" and not is_new:
         raise ConflictError(f"{member.host} is already revoked", already=True)
     return _build_revocation_report(roster, caller, member)
@@ -268,6 +273,8 @@ def _build_revocation_report(
     is_open = invite is not None and not invite.is_revoked and invite.expires_at > caller.now
     recorded = roster.ledger.list_member_certificates(member.member_id, SERIALS_MAX)
     serials = unrecorded.list_presented(roster.ledger, member.member_id, caller.now)
+    if version is not None:  # an outdated standby may have kept some from being revoked
+        serials = {one: end for one, end in serials.items() if roster.ledger.find_certificate(one)}
     serials |= {row.serial: row.not_after for row in recorded if row.not_after >= caller.now}
     return wire.RevocationAnswer(
         open_invite_id=invite.invite_id if invite and is_open else "",

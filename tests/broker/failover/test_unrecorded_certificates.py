@@ -1,5 +1,7 @@
 """A certificate whose record a failover or a restore has lost still ends with its holder."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
@@ -13,6 +15,8 @@ from broker.wire.deployments import (
     StoredCertificate,
 )
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
+from broker.wire.fact_levels import GUESTS_LEVEL
+from broker.wire.failover import NominateStandby
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     GuestView,
@@ -21,8 +25,9 @@ from broker.wire.guests import (
     RevokeGuest,
 )
 from broker.wire.ids import Service
+from broker.wire.inventory import RevokeCertificate
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import LeaveMesh, RevocationAnswer, RevokeMember
+from broker.wire.roster import GetRevocationPropagation, LeaveMesh, RevocationAnswer, RevokeMember
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
     run_until_restored_node_is_primary,
@@ -93,11 +98,14 @@ def revoke_service(node):
     return node.ask(Service.CONSOLE, RevokeGuest("wiki", "stolen", "ann"), Ack)
 
 
-@pytest.mark.parametrize("loss", LOSSES)
-@pytest.mark.parametrize(
+each_holder = pytest.mark.parametrize(
     ("renew", "revoke"),
     [(renew_host, revoke_host), (renew_service, revoke_host), (renew_service, revoke_service)],
 )
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@each_holder
 def test_lost_certificate_is_revoked_with_its_holder(make_mesh, loss, renew, revoke):
     mesh, primary, serial = lose(make_mesh, loss, renew)
     mesh["cedar"].down = True
@@ -159,3 +167,33 @@ def test_lost_certificate_is_revoked_when_its_host_gives_it_up(make_mesh, leaves
     reply = primary.ask(Service.GATEWAY, request, Reply)
     assert is_on_crl(primary, serial)
     assert leaves or not reply.is_serial_unknown
+
+
+@pytest.mark.parametrize("revoke", [revoke_host, revoke_service])
+def test_lost_certificate_is_revoked_right_after_its_first_report(make_mesh, revoke):
+    mesh, primary, serial = lose(make_mesh, "restore", renew_service, is_silent=True)
+    mesh["cedar"].down = False
+    for _ in range(2):  # the first reply asks for the reports
+        mesh.send_heartbeats(mesh["cedar"])
+    revoke(primary)
+    assert is_on_crl(primary, serial)
+
+
+@each_holder
+def test_lost_certificate_that_an_old_standby_keeps_off_the_crl_is_named(make_mesh, renew, revoke):
+    mesh, primary, serial = lose(make_mesh, "restore", renew)
+    mesh.levels["birch"] = GUESTS_LEVEL
+    mesh.run(2_000)
+    primary.ask(Service.CONSOLE, NominateStandby("birch", "ann"), Ack)
+    with pytest.raises(ConflictError) as incomplete:
+        revoke(primary)
+    assert not is_on_crl(primary, serial)
+    assert not primary.broker.ledger.list_granted_services()
+    if revoke is revoke_host:
+        reach = primary.ask(Service.CONSOLE, GetRevocationPropagation("cedar"), RevocationAnswer)
+        assert serial not in reach.serials
+    del mesh.levels["birch"]
+    mesh.run(2_000)
+    for hinted in re.findall(r"cert revoke (\w+)", incomplete.value.hint):
+        primary.ask(Service.CONSOLE, RevokeCertificate(hinted, operator="ann"), Reply)
+    assert is_on_crl(primary, serial)
