@@ -264,6 +264,7 @@ COMMAND_WARNINGS = frozenset(
     {
         Code.ACCESS_NOT_FOUND,
         Code.ACCESS_REMAINS,
+        Code.ACCESS_UNRECORDED,
         Code.ACME_DISABLED,
         Code.ACME_DNS,
         Code.ACME_NAME_MISSING,
@@ -271,6 +272,7 @@ COMMAND_WARNINGS = frozenset(
         Code.CA_CONSTRAINTS_CRITICAL,
         Code.CA_KEY_EXPOSED,
         Code.CA_NOT_CROSS_SIGNED,
+        Code.CHANGE_UNREPLICATED,
         Code.CHECK_AVOIDABLE,
         Code.CHECK_DISABLED,
         Code.CHECK_EXPOSED,

@@ -150,6 +150,8 @@ def _record_promotion_alert(
             f"An operator made {fact.host} the primary. {previous} did not hand over, so its last "
             "changes may be missing."
         )
+    if is_forced or (fact.cause == "silence" and not notifications.ledger.is_shared):
+        detail += " Repeat any revocation that was made shortly before."
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
     is_planned = fact.cause in alerts.PLANNED_CAUSES and not is_forced

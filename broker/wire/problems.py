@@ -55,6 +55,8 @@ class ProblemCode(StrEnum):
     """A name matches no access that could be revoked."""
     ACCESS_REMAINS = "access.remains"
     """Other access under the name or address that was revoked still works."""
+    ACCESS_UNRECORDED = "access.unrecorded"
+    """The CRL and OCSP may not cover a certificate whose record a failover or a restore lost."""
 
     ACME_DISABLED = "acme.disabled"
     """ACME is disabled on this node."""
@@ -117,6 +119,9 @@ class ProblemCode(StrEnum):
     """The renewal of this node's certificate is failing."""
     CERTIFICATE_UNUSABLE = "certificate.unusable"
     """This node has no intact certificate."""
+
+    CHANGE_UNREPLICATED = "change.unreplicated"
+    """No standby has stored a revocation or a new certificate yet, so a failover can lose it."""
 
     CHECK_AVOIDABLE = "check.avoidable"
     """Clients may reach a protected application on another port, without a certificate."""

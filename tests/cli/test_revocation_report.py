@@ -131,6 +131,39 @@ def test_ssh_revocation_names_the_export_for_machines_without_a_node(
     assert f"ssh export {krl} -o FILE" in result.err
 
 
+@pytest.mark.parametrize(
+    "command",
+    ["guest revoke phone", "login revoke phone", "ssh revoke bob", "token revoke ci"],
+)
+def test_revocation_that_no_standby_has_stored_warns(real_mesh, certmesh, command):
+    def warns():
+        body = certmesh(*command.split(), "--yes", "--json").body
+        return "change.unreplicated" in {one["code"] for one in body.get("problems", ())}
+
+    issue(real_mesh["atlas"].broker, "phone")
+    sign_user(real_mesh["atlas"], "bob", make_ssh_public_key())
+    certmesh("token", "create", "ci")
+    real_mesh.nominate_standby("nas")
+    real_mesh.partition("atlas", "nas")
+    assert warns()
+    real_mesh.cuts.clear()
+    real_mesh.run(3_000)
+    assert not warns()
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_device_certificate_that_no_standby_has_stored_warns(
+    real_mesh, certmesh, tmp_path, is_cut_off
+):
+    real_mesh.nominate_standby("nas")
+    if is_cut_off:
+        real_mesh.partition("atlas", "nas")
+    file = str(tmp_path / "phone.p12")
+    body = certmesh("guest", "make", "phone", "--use", "client", "-o", file, "--json").body
+    texts = {one["code"]: one["text"] for one in body.get("problems", ())}
+    assert (body["serial"] in texts.get("change.unreplicated", "")) == is_cut_off
+
+
 @pytest.mark.parametrize("is_planned", [False, True])
 def test_report_recalls_a_failed_primary_after_its_removal(make_mesh, certmesh, is_planned):
     mesh = make_mesh("birch", "cedar")

@@ -51,11 +51,45 @@ def list_verifiers(kind: HolderKind) -> tuple[Verifier, ...]:
 def note_lost_certificates(ctx: CLIContext, restored_at: int | None) -> None:
     """Say that verifiers that see only serial numbers accept a certificate that the CA has lost."""
     if restored_at is not None:
-        ctx.screen.print_note(
-            f"the CA was restored or rolled back on {format_date(restored_at)}; the CRL and OCSP "
-            "do not cover certificates that it lost then; revoke each by its serial or its file: "
-            f"{ctx.format_command('cert revoke FILE')}"
-        )
+        _warn_of_loss(ctx, f"the CA was restored or rolled back on {format_date(restored_at)}")
+
+
+def _warn_of_loss(ctx: CLIContext, cause: str) -> None:
+    ctx.screen.warn(
+        ProblemCode.ACCESS_UNRECORDED,
+        f"{cause}; a certificate whose record was lost still passes servers that check only the "
+        "CRL or OCSP; switch them to the revocation check, or revoke it by its file or its serial: "
+        + ctx.format_command("cert revoke FILE"),
+    )
+
+
+def _poll_reach(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.Reach | None:
+    """Wait until no online host lacks a change, and return the primary's last answer, if any."""
+    api, seen = ctx.create_api_client(), list[wire.Reach]()
+
+    def poll() -> bool | None:
+        seen.append(getattr(api.call(wire.GetEnforcement()), verifier))
+        return None if seen[-1].lacking else True
+
+    with suppress(MeshError):
+        poll_until_result_or_timeout(poll, wait_ms)
+    return seen[-1] if seen else None
+
+
+def warn_unless_replicated(ctx: CLIContext, what: str, remedy: str) -> bool:
+    """Warn if the mesh has standbys but none has stored the last change, and return whether so.
+
+    One is enough, because a standby that lags behind it does not take over.
+    """
+    reach = _poll_reach(ctx, "key_holders", NODES_WAIT_MS)
+    if reach is None or reach.enforced_by > 1 or not (hosts := reach.lacking + reach.away):
+        return False
+    ctx.screen.report(
+        ProblemCode.CHANGE_UNREPLICATED,
+        f"no standby has stored {what} yet; if the primary fails before "
+        f"{' or '.join(hosts)} has caught up, {remedy}",
+    )
+    return True
 
 
 def note_machines_without_node(ctx: CLIContext, krl: str) -> None:
@@ -159,6 +193,9 @@ class Report:
             except MeshError:
                 if not self._ctx.json:
                     self._ctx.screen.print_note(f"not known: what other access {name} has")
+        if warn_unless_replicated(self._ctx, "this revocation", "repeat it on the new primary"):
+            # Members return the revocations that they have seen, so give them time to fetch it.
+            _poll_reach(self._ctx, "nodes", self._get_wait_ms("proxies"))
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
 
     def _note_former_hosts(self) -> None:
@@ -178,16 +215,8 @@ class Report:
         )
 
     def _wait_for_hosts(self, verifier: Verifier) -> None:
-        api, seen = self._ctx.create_api_client(), list[wire.Reach]()
-
-        def poll() -> bool | None:
-            seen.append(getattr(api.call(wire.GetEnforcement()), verifier))
-            return None if seen[-1].lacking else True
-
-        with suppress(MeshError):
-            poll_until_result_or_timeout(poll, self._get_wait_ms(verifier))
-        if seen:
-            self.add(verifier, seen[-1])
+        if (reach := _poll_reach(self._ctx, verifier, self._get_wait_ms(verifier))) is not None:
+            self.add(verifier, reach)
 
     def _wait_for_proxies(self) -> None:
         checks, silent = checking_nodes.wait_for_new_crl(self._ctx, self._get_wait_ms("proxies"))
@@ -228,15 +257,12 @@ class Report:
         for host in views[0].unmerged:
             self._ctx.screen.print_note(
                 f"the former primary {host} may have granted access that it did not replicate; "
-                "if that host returns, repeat this command; if not, the CRL may lack a certificate "
-                f"that it issued, until you run: {self._ctx.format_command('cert revoke FILE')}"
+                "if that host returns, repeat this command"
             )
+            if self.checks is not None:
+                _warn_of_loss(self._ctx, f"the former primary {host} has not returned")
         if (lost_at := views[0].primary_lost_at) is not None and self.checks is not None:
-            self._ctx.screen.print_note(
-                f"a primary was lost on {format_date(lost_at)}; the CRL and OCSP may lack a "
-                "certificate that it issued just before, until you run: "
-                f"{self._ctx.format_command('cert revoke FILE')}, or give its serial instead"
-            )
+            _warn_of_loss(self._ctx, f"a primary was lost on {format_date(lost_at)}")
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in found:
             if access.name not in self._keep and (

@@ -171,7 +171,10 @@ def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkey
         monkeypatch.setattr(former_primaries, "list_absent", lambda _: ["birch"])
     assert certmesh("login", "revoke", "dora", "--dry-run").status == Exit.OK
     assert not revocation.is_label_revoked(real_broker.ledger, "dora")
-    assert certmesh("login", "revoke", "dora", "--yes").status == Exit.OK
+    done = certmesh("login", "revoke", "dora", "--yes", "--json")
+    assert done.status == (Exit.ATTENTION if loss else Exit.OK)
+    codes = {one["code"] for one in done.body.get("problems", ())}
+    assert ("access.unrecorded" in codes) == bool(loss)
     revoked = [revocation.is_label_revoked(real_broker.ledger, one) for one in ("dora", "bob")]
     assert revoked == [bool(loss), False]
     has_ended = real_broker.ledger.is_guest_revoked(lost_holders.make_id("dora", at))

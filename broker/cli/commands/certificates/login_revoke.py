@@ -38,7 +38,7 @@ from broker.wire.tokens import RevokeToken
 
 _GROUPS = frozenset({"login", "ssh", "guest", "token"})
 """The command groups that manage the access that ends here."""
-_LOST_SSH_USER, _LOST_DEVICE = "possibly lost SSH user", "possibly lost device"
+_LOST_SSH_USER, _LOST_DEVICE = "unrecorded SSH user", "unrecorded device"
 _VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
 """Every run asks all of these, because an earlier command may have ended part of the access."""
 
@@ -67,8 +67,8 @@ def revoke(
     It ends what is named exactly PERSON or an --also NAME. It asks about each similar name, such as
     phone-alice, but with --yes only lists it. Hosts and services are always only listed.
 
-    Exits with status 3 if access remains or nothing matches, and otherwise with 8 if an online host
-    does not enforce this yet.
+    Exits with status 3 if access may remain or nothing matches, and otherwise with 8 if an online
+    host does not enforce this yet.
     """
     api = ctx.create_api_client()
     view = _list_access(api, person)
@@ -84,8 +84,9 @@ def revoke(
     _require_exact_blocks(api, chosen)
     lost = _list_lost_ssh_users(view, names - set(keep), chosen)
     lost += _list_lost_devices(view, names - set(keep), found)
-    for one in () if ctx.json else lost:
-        ctx.screen.line(f"to end: {one.what} {one.name}")
+    if lost and not ctx.json:
+        listed = ", ".join(f"{one.what} {one.name}" for one in lost)
+        ctx.screen.line(f"to end, in case they exist: {listed}")
     unmatched = sorted(set(also) - {one.name for one in chosen})
     for name in unmatched if is_known else dict.fromkeys((person, *unmatched)):
         ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
@@ -109,7 +110,7 @@ def revoke(
         ctx.screen.print_note("open SSH sessions and connections are not ended")
         repeated = [one for one in chosen if one.what == "person" and one.name in view.blocked]
         payload |= report | {"changed": sum(results) > len(repeated)}
-        if status != Exit.OK or remains or not all(results):
+        if status != Exit.OK or remains or not all(results) or _may_have_lost_records(view):
             status = Exit.ATTENTION
         elif any(parts[v] and (parts[v]["lacking"] or parts[v]["ignoring"]) for v in _VERIFIERS):
             status = Exit.WAITING
@@ -278,7 +279,7 @@ def _try_end(ctx: CLIContext, api: APIClient, access: Access, reason: str) -> bo
         text += f"; {error.hint}" if error.hint else ""
         ctx.screen.report(ProblemCode.ACCESS_REMAINS, text, access.name)
         return False
-    if is_complete and not ctx.json:
+    if is_complete and not ctx.json and access.what not in {_LOST_SSH_USER, _LOST_DEVICE}:
         ctx.screen.line(f"ended the access of the {access.what} {access.name}")
     return True
 
