@@ -17,6 +17,7 @@ from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundErro
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
+from broker.wire.problems import ProblemCode
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
@@ -189,6 +190,7 @@ class DashboardSite:
         """Return the variables that every page can use."""
         scopes = caller.session.scopes
         knows_mesh = status.node.role in ("primary", "standby")
+        problems = collect_health_problems(status, self._tick_ms)
         allowed = (page for page in self._pages if has_scope(scopes, page.scope))
         return {
             "page": spec,
@@ -202,7 +204,8 @@ class DashboardSite:
             "may_approve": has_scope(scopes, "approve"),
             "me": caller,
             "status": status,
-            "concerns": [p.text for p in collect_health_problems(status, self._tick_ms)],
+            "concerns": [p.text for p in problems],
+            "has_unready_standby": any(p.code == ProblemCode.STANDBY_NOT_READY for p in problems),
             "now": status.now,
             "error": None,
         }
