@@ -39,6 +39,27 @@ def schedule_member_bundle_fetch(
     batch.publish(RosterSyncRequested())
 
 
+def schedule_fetches_for_takeover(
+    failover: FailoverState, batch: Batch, *, is_forced: bool
+) -> None:
+    """Before a new term starts, schedule a fetch from each member that is ahead of this journal.
+
+    OCSP reports nothing as good while a fetch is pending. A forced takeover can come before the
+    heartbeat that would show such a member, so it asks all that run continuously.
+    """
+    ledger, presences = failover.ledger, failover.node.presence
+    for member_id in () if ledger.is_shared else presences.ids():
+        presence = presences.get(member_id)
+        assert presence is not None
+        version = (presence.bundle_term, presence.bundle_sequence)
+        is_ahead = version > (ledger.head.term, ledger.head.sequence)
+        if is_ahead or (is_forced and not presence.timer_s):
+            member = ledger.member(member_id)
+            if member is not None and member.state == "active":
+                failover.bundle_queries.pop(member.host, None)  # from an earlier term
+                schedule_member_bundle_fetch(failover, batch, member, version)
+
+
 def require_bundle_fetched(
     failover: FailoverState,
     batch: Batch,

@@ -15,10 +15,11 @@ from broker.election.election import Election
 from broker.election.inputs import PeerObservation
 from broker.election.lease_election import LeasedElection, LeaseStatus
 from broker.errors import StorageError
-from broker.failover import role
+from broker.failover import member_queries, role
 from broker.failover.gossip import sign_next_leader_heartbeat, store_signed_heartbeats
 from broker.failover.handover import finish_handover, has_prolonged_write_failure, start_handover
 from broker.failover.state import FailoverState
+from broker.node import former_primaries
 from broker.node.logic.revocations import RevocationEvidence
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -211,6 +212,9 @@ def promote_to_primary(
         evidence=promotion.evidence[:1024],
         caretaker=promotion.caretaker,
     )
+    if reported is None:  # a restore has polled the members already
+        is_forced = former_primaries.is_forced(fact)
+        member_queries.schedule_fetches_for_takeover(failover, batch, is_forced=is_forced)
     batch.append(fact, ACTOR, starts_term=True)
     silent_ms = election.silent_ms(now_ms)
     batch.after_commit.append(lambda: setattr(failover, "takeover_ms", silent_ms))

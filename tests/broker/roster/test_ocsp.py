@@ -149,6 +149,31 @@ def test_rolled_back_primary_never_says_good(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("is_forced", [False, True])
+def test_standby_that_missed_a_revocation_never_says_good(home, clock, is_forced):
+    cluster = create(home, clock, standby=True)
+    atlas, birch, cedar = cluster["atlas"], cluster["birch"], cluster["cedar"]
+    phone, lost = (issue(atlas.broker, label) for label in ("phone", "lost"))
+    cluster.run(60_000)  # past the doubt that follows a start
+    cluster.partition("atlas", "birch")
+    revoke(atlas.broker, lost.serial)
+    cluster.sync(cedar)
+    atlas.down = True
+    if is_forced:
+        birch.ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)
+    answers = []
+    for _ in range(40):
+        birch.tick()
+        answers.append(ask(birch, lost))
+        cluster.probe(birch)
+        answers.append(ask(birch, lost))
+        cluster.step_all_nodes()
+        clock.advance(cluster.step_ms)
+    assert ("good" in answers, answers[-1]) == (False, "revoked")
+    assert ask(birch, phone) == "good"
+
+
+@pytest.mark.long
 def test_restored_primary_waits_for_the_member_that_knows_more(
     home: Path, clock: FakeClock
 ) -> None:
