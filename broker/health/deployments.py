@@ -325,7 +325,8 @@ def _describe_service(
             f"look in the server's log on {host}, make it verify clients with ca.pem and "
             f"{report.place}/crl.pem, and reload it; if revocations do not reload it, repeat your "
             "`cert add` command with --crl-reload; if you turned the check off on purpose, repeat "
-            "it once with --reset-crl-test NAME:PORT"
+            "it once with --reset-crl-test NAME:PORT; if it uses OCSP, check that its responder "
+            "can reach the primary"
         )
     if is_new and report.step == "probe" and not is_expired:
         # Not a command to paste, because `cert add` without its options would change the service.

@@ -244,7 +244,10 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
         leader = election.leader.host if election.leader else "the primary"
         blocked = f"; failover is blocked: {election.withheld}" if election.withheld else ""
         hint = _format_address_hint(health)
-        if get_state_code(election.withheld) == "lagging":
+        if (
+            get_state_code(election.explain_unready_standby(node.get_election_inputs()))
+            == "lagging"
+        ):
             hint += "; if it is gone, give up its last changes: certmesh standby promote --force"
         yield Problem(
             ProblemCode.PRIMARY_SILENT,

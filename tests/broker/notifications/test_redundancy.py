@@ -185,7 +185,7 @@ def test_lagging_standby_advises_a_forced_takeover_whose_alert_is_a_warning(redu
     atlas.ask(Service.CONSOLE, RevokeMember("pi", "stolen", "ann"), Reply)
     redundant.run(DETECTION_MS)
     atlas.down = True
-    redundant.run(DETECTION_MS)
+    redundant.run(4_000)
     problems = birch.ask(Service.CONSOLE, GetStatus(), StatusView).problems
     assert "promote --force" in next(one.text for one in problems if one.code == "primary.silent")
     with pytest.raises(WithheldError) as refused:

@@ -89,7 +89,7 @@ def revoke(
         ctx.screen.line(f"to end, in case they exist: {listed}")
     unmatched = sorted(set(also) - {one.name for one in chosen})
     for name in unmatched if is_known else dict.fromkeys((person, *unmatched)):
-        ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, f"found no access to end for {name}", name)
+        _warn_of_unknown_name(ctx, name, lost)
     may_sign_in = view.has_sign_in and not any(_get_group(one) == "login" for one in found)
     if may_sign_in:
         _report_open_sign_in(ctx, view, person)
@@ -118,6 +118,13 @@ def revoke(
     if ctx.json:
         ctx.screen.print_json("login-revoke", payload)
     return status
+
+
+def _warn_of_unknown_name(ctx: CLIContext, name: str, lost: list[Access]) -> None:
+    text = f"found no access to end for {name}"
+    if any(one.name == name for one in lost):
+        text = f"the CA has no record of {name}; this revokes the name, in case the record was lost"
+    ctx.screen.warn(ProblemCode.ACCESS_NOT_FOUND, text, name)
 
 
 def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None:
