@@ -659,6 +659,16 @@ def test_unknown_path_returns_html_page_and_unknown_api_path_returns_json(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("state", ["ready", "away"])
+def test_revocation_forms_warn_while_a_standby_is_not_ready(page, dashboard_server, state):
+    holders = (sample_primary_entry(), standby("nas", state))
+    dashboard_server.serve_sample_mesh(SampleMesh(holders=holders))
+    for path in ("/guests/printer", "/members/pi-4", "/certificates/7a02/revoke"):
+        navigate_to_path(page, path)
+        expect(page.locator("#failover-notice")).to_have_count(int(state == "away"))
+
+
+@pytest.mark.long
 def test_logout_shows_login_page(
     page: Page, error_recording_page: ErrorRecordingBrowserPage
 ) -> None:
@@ -667,13 +677,3 @@ def test_logout_shows_login_page(
     expect(page.locator("h1")).to_have_text("Log in with a one-time link")
     assert not page.locator("nav").count()
     error_recording_page.problems.clear()  # the browser logs the 401 as an error
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("state", ["ready", "away"])
-def test_revocation_forms_warn_while_a_standby_is_not_ready(page, dashboard_server, state):
-    holders = (sample_primary_entry(), standby("nas", state))
-    dashboard_server.serve_sample_mesh(SampleMesh(holders=holders))
-    for path in ("/guests/printer", "/members/pi-4", "/certificates/7a02/revoke"):
-        navigate_to_path(page, path)
-        expect(page.locator("#failover-notice")).to_have_count(int(state == "away"))
