@@ -101,7 +101,7 @@ def test_timer_member_renews_learns_revocations_and_follows_a_failover(nodes):
     birch.certmesh("member", "names", "pi", "--add", "two.home.arpa")
     sync(pi)
     assert has_name(pi, "two.home.arpa")
-    assert pi.certmesh("status")["node"]["mesh"]["primary"]["host"] == "birch"
+    assert get_status(pi)["node"]["mesh"]["primary"]["host"] == "birch"
     assert list_processes(pi) == []
 
     pi.certmesh("up")
