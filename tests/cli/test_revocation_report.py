@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from broker.certfiles.certificate_formats import build_csr, generate_key
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.caller import Tick
 from broker.errors import BadCredentialError
@@ -151,15 +152,18 @@ def test_revocation_that_no_standby_has_stored_warns(real_mesh, certmesh, comman
     assert not warns()
 
 
+@pytest.mark.parametrize("command", ["make phone", "sign phone {csr}"])
 @pytest.mark.parametrize("is_cut_off", [False, True])
 def test_device_certificate_that_no_standby_has_stored_warns(
-    real_mesh, certmesh, tmp_path, is_cut_off
+    real_mesh, certmesh, tmp_path, command, is_cut_off
 ):
     real_mesh.nominate_standby("nas")
     if is_cut_off:
         real_mesh.partition("atlas", "nas")
-    file = str(tmp_path / "phone.p12")
-    body = certmesh("guest", "make", "phone", "--use", "client", "-o", file, "--json").body
+    (csr := tmp_path / "phone.csr").write_bytes(build_csr(generate_key("p256"), "phone"))
+    file = tmp_path / ("phone.p12" if command.startswith("make") else "phone.pem")
+    options = ("--use", "client", "-o", str(file), "--json")
+    body = certmesh("guest", *command.format(csr=csr).split(), *options).body
     texts = {one["code"]: one["text"] for one in body.get("problems", ())}
     assert (body["serial"] in texts.get("change.unreplicated", "")) == is_cut_off
 
