@@ -15,6 +15,7 @@ from broker.errors import (
     WithheldError,
 )
 from broker.settings.advertised_addresses import filter_ip_literals
+from broker.wire.audit import AuditVerificationResult, VerifyAudit
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.base import Ack, Reply
 from broker.wire.enforcement import EnforcementView, GetEnforcement
@@ -55,6 +56,7 @@ from broker.wire.roster import (
 )
 from broker.wire.signed_statements import SignedStatementGossip
 from broker.wire.work import LeaseWork, LeaseWorkReply, RenewMember
+from tests.support.mesh.deferred_replies import wait_for_deferred_reply
 from tests.support.mesh.failover_helpers import (
     MakeMesh,
     get_journal_event_names,
@@ -187,6 +189,8 @@ def test_error_about_unreplicated_rows_ends_with_their_merge_or_the_removal(
     stop_primary_and_await_failover(mesh)
     mesh.run(30_000, until=list_errors)
     assert "the former primary atlas did not replicate" in list_errors()[0]
+    verified = wait_for_deferred_reply(birch.broker, VerifyAudit(), AuditVerificationResult)
+    assert verified.contradicted_by == ("cedar",)
     if returns:
         mesh.cuts.clear()
         atlas.down = False

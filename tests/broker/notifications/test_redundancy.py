@@ -191,6 +191,10 @@ def test_lagging_standby_advises_a_forced_takeover_whose_alert_is_a_warning(redu
     with pytest.raises(WithheldError) as refused:
         birch.ask(Service.CONSOLE, PromoteNode(), Reply)
     assert "promote --force" in refused.value.hint
+    redundant.run(2 * DETECTION_MS)
+    (blocked,) = (one for one in list_notifications(birch) if one.event == "problem.raised")
+    assert "failover is blocked" in blocked.detail
+    assert "promote --force" in blocked.detail
     birch.ask(Service.CONSOLE, PromoteNode(force=True), Reply)
     redundant.run(DETECTION_MS)
     (alert,) = (one for one in list_notifications(birch) if one.event == "failover.promoted")
