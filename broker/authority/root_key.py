@@ -33,7 +33,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire import facts
 from broker.wire.base import Ack
-from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
 from broker.wire.root_key import DeclineRootKey, RootKeySharing, ShareRootKey
@@ -226,7 +226,7 @@ def share(authority: AuthorityState, batch: Batch, _caller: Caller, request: Sha
         raise errors.ConflictError(
             "this root key was not encrypted for the active CA", hint=text.SHARE_COMMAND
         )
-    standby_levels.require_support(authority.node, "the root key", CURRENT_LEVEL)
+    standby_levels.require_support(authority.node, "the root key", ROOT_KEY_LEVEL)
     batch.append(facts.RootKeyShared(mesh.pin, copy), request.operator)
     return Ack()
 

@@ -18,7 +18,7 @@ from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MemberRow
 from broker.node import standby_levels
 from broker.node.state import NodeState
-from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.problems import Problem, ProblemCode
 
@@ -62,7 +62,7 @@ def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> li
     """
     found = list(_iter_sharings(node, guest, added, now)) if guest.is_server_of_member else []
     if found:
-        standby_levels.require_support(node, "shared names", CURRENT_LEVEL)
+        standby_levels.require_support(node, "shared names", ROOT_KEY_LEVEL)
     for one in found:
         if one.name == one.member.endpoint.server_name and (old := _find_old_member(node)):
             raise NameNotAllowedError(
@@ -139,5 +139,5 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
 
 def _find_old_member(node: NodeState) -> str:
     members = node.ledger.list_active_members()
-    old = (m.host for m in members if standby_levels.get_member_level(node, m) < CURRENT_LEVEL)
+    old = (m.host for m in members if standby_levels.get_member_level(node, m) < ROOT_KEY_LEVEL)
     return next(old, "")

@@ -16,7 +16,7 @@ from broker.settings.probe_target import PORT_MAX
 from broker.sharing import apply, observe, store
 from broker.sharing.state import SharingState
 from broker.wire import sharing as wire
-from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.facts_settings import SettingsShared
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
@@ -50,7 +50,7 @@ def share_settings(
     events = changed.get("notify", store.Content()).values.get("notify.on", ())
     # Release 0.3.0 would reject all of [notify].
     if isinstance(events, tuple | list) and any(name.startswith("problem.") for name in events):
-        standby_levels.require_support(sharing.node, "the problem.* events", CURRENT_LEVEL)
+        standby_levels.require_support(sharing.node, "the problem.* events", ROOT_KEY_LEVEL)
     records = [_build_record(sharing, name, c, keys, mesh.mesh_id) for name, c in changed.items()]
     for record in records:
         batch.append(record, request.operator)

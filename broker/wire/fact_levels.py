@@ -19,7 +19,9 @@ SSH_LEVEL = 3
 """The release that added SSH certificates, guest probes and `ca reissue`."""
 LOGIN_LEVEL = 4
 """The release that added sign-in, shared settings, forwarding and reusable invites."""
-CURRENT_LEVEL = 5
+ROOT_KEY_LEVEL = 5
+"""The release that added the shared root key, shared names and hosts' duties."""
+CURRENT_LEVEL = 6
 
 _RELEASED_TAGS = {
     BASE_LEVEL: """
@@ -49,6 +51,7 @@ _RELEASED_TAGS = {
         request.forwarded settings.shared ssh.authority_retired ssh.host_keys_proven
         ssh.label_revoked
     """,
+    ROOT_KEY_LEVEL: "ca.root_key_declined ca.root_key_shared member.duties_changed",
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 
@@ -57,9 +60,9 @@ FIELD_LEVELS: dict[str, dict[str, int]] = {
     "policy.changed": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
     "invite.created": {"parent": LOGIN_LEVEL},
     "guest.probes_changed": {"has_new_schemes": LOGIN_LEVEL},
-    "guest.created": {"shared": CURRENT_LEVEL, "has_host_in_label": CURRENT_LEVEL},
-    "guest.changed": {"shared": CURRENT_LEVEL},
-    "login.configured": {"has_provider_options": CURRENT_LEVEL},
+    "guest.created": {"shared": ROOT_KEY_LEVEL, "has_host_in_label": ROOT_KEY_LEVEL},
+    "guest.changed": {"shared": ROOT_KEY_LEVEL},
+    "login.configured": {"has_provider_options": ROOT_KEY_LEVEL},
 }
 """By tag, the fields added to a released record that a standby must not ignore, with their levels.
 
