@@ -14,7 +14,7 @@ ADVANCED: Mapping[str, str] = {
     "service reload sync ps ledger completion version "
     "--config --node --quiet --color --no-input --operator --print-request --timeout",
     "init": "--open-enrollment --approval --operator-required --root --root-key "
-    "--root-password-file --request --critical-constraints --crl-url "
+    "--qr --root-password-file --request --critical-constraints --crl-url "
     "--listen --enroll-port --mesh-port --setting",
     "join": "--totp-file --again --listen --enroll-port --mesh-port --setting",
     "backup restore": "--unsigned --node-name --listen --enroll-port --mesh-port --setting",

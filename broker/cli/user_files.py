@@ -20,7 +20,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from broker.errors import ConflictError, StorageError
+from broker.errors import BackupRejectedError, ConflictError, StorageError
 from broker.runtime.files import FILE_MODE, fsync_directory
 
 ROOT = 0
@@ -80,9 +80,10 @@ def switch_to_user_who_can_replace_file(path: Path) -> Iterator[None]:
 
 @contextmanager
 def copy_if_unreadable_by_node_user(path: Path) -> Iterator[Path]:
-    """Yield `path`, or a private temporary copy if the node's user cannot read it.
+    """Yield the path of a backup, or of a private copy if the node's user cannot read it.
 
     Raises:
+        BackupRejectedError: The file would have to be copied, but does not start like a backup.
         StorageError: The file cannot be read or copied.
     """
     if not _was_started_as_root() or os.access(path, os.R_OK, effective_ids=True):
@@ -92,12 +93,21 @@ def copy_if_unreadable_by_node_user(path: Path) -> Iterator[Path]:
         copy = Path(temp_dir, path.name)
         try:
             with open_file_as_invoking_user(path) as source, copy.open("xb") as target:
-                if not stat.S_ISREG(os.fstat(source.fileno()).st_mode):
-                    raise StorageError(f"cannot read {path}: it is not a regular file")
+                _require_backup_header(source, path)
                 shutil.copyfileobj(source, target)
         except OSError as error:
-            raise StorageError(f"cannot read {path}: {error.strerror}") from None
+            raise StorageError(f"cannot copy {path} to {temp_dir}: {error.strerror}") from None
         yield copy
+
+
+def _require_backup_header(file: BinaryIO, path: Path) -> None:
+    """Backups have no size limit, so a disk image named by mistake could fill /tmp."""
+    from broker.wire.backup import FILE_MAGIC  # noqa: PLC0415 (rarely needed)
+
+    if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+        raise StorageError(f"cannot read {path}: it is not a regular file")
+    if os.pread(file.fileno(), len(FILE_MAGIC), 0) != FILE_MAGIC:
+        raise BackupRejectedError(f"{path.name} is not a certmesh backup")
 
 
 @contextmanager

@@ -35,12 +35,13 @@ from broker.pki.recovery_kit import (
     derive_recovery_public_key,
     make_hpke_suite,
 )
+from broker.wire.backup import FILE_MAGIC
 from broker.wire.base import Body, RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.ids import DER, Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 from broker.wire.reasons import Reason
 
-MAGIC = b"certmesh backup\x00"
+MAGIC = FILE_MAGIC
 VERSION = 1
 CHUNK_BYTES = 65_536
 TAG_BYTES = 16

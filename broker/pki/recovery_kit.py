@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.hpke import AEAD, KDF, KEM, Suite
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from broker.errors import BadPassphraseError
+from broker.text import normalize_whitespace
 
 RECOVERY_BYTES = 32
 GROUP_CHARACTERS = 4
@@ -51,13 +52,14 @@ def format_recovery_secret(secret: bytes) -> str:
 def parse_recovery_secret(text: str) -> bytes:
     """Parse the recovery secret from typed input or from the text of a printed kit.
 
-    Case, whitespace and dashes are ignored. The digits 0, 1 and 8 are read as O, I and B.
+    Case, whitespace, dashes and the `>` of quoted mail are ignored. The digits 0, 1 and 8 are read
+    as O, I and B.
 
     Raises:
         BadPassphraseError: No secret was found, or its checksum is wrong. The error never reveals
             which character is wrong.
     """
-    plain = text[:TEXT_LENGTH_MAX].upper()
+    plain = normalize_whitespace(text[:TEXT_LENGTH_MAX]).replace(">", " ").upper()
     runs = [match.group(1) for match in _GROUPS.finditer(plain)] or [plain.translate(_LOOKALIKES)]
     # A fingerprint on the same page can also look like groups; the checksum identifies the secret.
     letters = ["".join(run.replace("-", " ").split()) for run in runs]

@@ -5,6 +5,8 @@ from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_nam
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 from broker.wire.replacement import ServiceSteps
 
+FILE_MAGIC = b"certmesh backup\x00"
+"""The first and last bytes of a backup file."""
 CREATE_TIMEOUT_MS = 600_000
 """Time to copy, encrypt, read back and verify a journal of a million rows."""
 LIST_TIMEOUT_MS = 30_000

@@ -13,8 +13,9 @@ import msgspec
 from typing_extensions import override
 
 from broker.cli.api.client import APIClient
-from broker.cli.user_files import expand_user_path, open_file_as_invoking_user
-from broker.errors import BadCredentialError, MeshError, UnavailableError
+from broker.cli.terminal import user_input
+from broker.cli.user_files import expand_user_path
+from broker.errors import BadCredentialError, FileRejectedError, MeshError, UnavailableError
 from broker.text import decode_text, remove_whitespace
 from broker.wire.base import RedactedRepr
 
@@ -44,16 +45,7 @@ class TCPAPIClient(APIClient):
         Raises:
             BadCredentialError: The token file cannot be read.
         """
-        try:
-            with open_file_as_invoking_user(self._token_file) as file:
-                token = remove_whitespace(decode_text(file.read(TOKEN_BYTES_MAX)))
-            token.encode("ascii")
-        except (OSError, ValueError) as error:
-            reason = getattr(error, "strerror", None) or "the file does not contain a valid token"
-            raise BadCredentialError(
-                f"cannot read the token in {self._token_file}: {reason}",
-                hint="create a token on that node: certmesh token create",
-            ) from None
+        token = _read_token(self._token_file)
         host, port = self._address
         authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         return {"Host": authority, "Authorization": f"Bearer {token}"}
@@ -65,6 +57,18 @@ class TCPAPIClient(APIClient):
         host, port = self._address
         file = shlex.quote(str(self._token_file))
         return f'-H "Authorization: Bearer $(cat {file})" http://{host}:{port}'
+
+
+def _read_token(file: Path) -> str:
+    hint = "create a token on that node: certmesh token create"
+    try:
+        token = remove_whitespace(decode_text(user_input.read_bytes(file, TOKEN_BYTES_MAX)))
+        token.encode("ascii")
+    except user_input.UnreadableError as error:
+        raise BadCredentialError(error.message, hint=hint) from None
+    except (FileRejectedError, ValueError):
+        raise BadCredentialError(f"{file} does not contain a valid token", hint=hint) from None
+    return token
 
 
 class PrintRequestClient(APIClient):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from broker.errors import MalformedMessageError, PeerUnreachableError
+from broker.errors import FileRejectedError, MalformedMessageError, PeerUnreachableError
 from broker.settings.probe_target import TLSProbeTarget
 from broker.wire.json_files import decode_json
 
@@ -45,7 +45,7 @@ def summarize_certificate(certificate: "Certificate") -> LeafSummary:
 
 
 def read_leaf_summary(path: Path) -> LeafSummary:
-    """Summarize the first certificate in a PEM file.
+    """Summarize the first certificate in one of the node's own PEM files.
 
     Raises:
         FileNotFoundError: The file does not exist.
@@ -59,6 +59,23 @@ def read_leaf_summary(path: Path) -> LeafSummary:
         return summarize_certificate(x509.load_pem_x509_certificate(path.read_bytes()))
     except PARSE_ERRORS as error:
         raise MalformedMessageError(f"{path} contains no valid certificate: {error}") from None
+
+
+def summarize_file(content: bytes, name: str) -> LeafSummary:
+    """Summarize the first leaf in a file of any format, or else its first CA certificate.
+
+    Raises:
+        FileRejectedError: The file is damaged, or has no unencrypted certificate.
+    """
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles import contents, loader  # noqa: PLC0415 (slow import)
+
+    found = loader.load_pki_file(content, name).certificates
+    if not found:
+        raise FileRejectedError(f"{name} contains no unencrypted certificate")
+    leaf = next((der for der in found if not contents.is_ca_certificate(der)), found[0])
+    return summarize_certificate(x509.load_der_x509_certificate(leaf))
 
 
 def fetch_served_leaf(address: str, port: int, server_name: str, timeout_s: float) -> LeafSummary:

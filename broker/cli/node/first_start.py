@@ -16,6 +16,7 @@ import msgspec
 
 from broker.cli.context import CLIContext
 from broker.cli.node.subprocesses import HelperProcessErrorOutput
+from broker.cli.terminal import user_input
 from broker.clock import boottime_ms
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
@@ -76,12 +77,12 @@ def _is_mesh_membership_complete(ctx: CLIContext) -> bool:
 
 def _prepare_attempt(ctx: CLIContext, invite_file: Path) -> Attempt | None:
     try:
-        with invite_file.open("rb") as invite:
+        with user_input.open_stream(invite_file) as invite:
             return invite.read(INVITE_BYTES_MAX), os.uname().nodename
-    except OSError as error:
+    except user_input.UnreadableError as error:
         ctx.screen.warn(
             ProblemCode.INVITE_FILE_UNREADABLE,
-            f"cannot read {INVITE_FILE_VARIABLE} {invite_file}: {error.strerror}",
+            f"{INVITE_FILE_VARIABLE}: {error.message}",
         )
         return None
 

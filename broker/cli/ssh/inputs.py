@@ -1,13 +1,11 @@
 """Read the names and key files that `certmesh ssh` commands take."""
 
 import re
-import sys
 
 import click
 
 from broker.certfiles import ssh
-from broker.cli import user_files
-from broker.errors import FileRejectedError
+from broker.cli.terminal import user_input
 from broker.text import EncodingError, decode_text
 from broker.wire import ssh as wire
 
@@ -27,17 +25,7 @@ def parse_names(values: tuple[str, ...], what: str) -> tuple[str, ...]:
 
 def read_key_file(source: str) -> str:
     """Return the text of a key file, or of standard input if `source` is "-"."""
-    name = "standard input" if source == "-" else source
-    try:
-        if source == "-":
-            raw = sys.stdin.buffer.read(ssh.FILE_BYTES_MAX + 1)
-        else:
-            with user_files.open_file_as_invoking_user(user_files.expand_user_path(source)) as file:
-                raw = file.read(ssh.FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
-    if len(raw) > ssh.FILE_BYTES_MAX:
-        raise FileRejectedError(f"{name} is too large for a public key", hint=ssh.KEY_FILE_HINT)
+    raw = user_input.read_bytes(source, ssh.FILE_BYTES_MAX, hint=ssh.KEY_FILE_HINT)
     try:
         return decode_text(raw)
     except EncodingError:

@@ -1,13 +1,11 @@
 """Read certificates, keys and CSRs from files given on the command line, in any format."""
 
-import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-import click
-
-from broker.cli.terminal import prompt
-from broker.cli.user_files import expand_user_path, open_file_as_invoking_user
+from broker.cli.terminal import prompt, user_input
+from broker.errors import StorageError
 
 if TYPE_CHECKING:
     from broker.certfiles.contents import PKIFileContents
@@ -60,21 +58,31 @@ def open_pki_file(
 
     try:
         return load_with_password(
-            prompt.read_secret_from_file_or_stdin(password) if password else None
+            prompt.read_secret_from_file_or_stdin(password, f"Password for {name}")
+            if password
+            else None
         )
     except PasswordNeededError:
         return load_with_password(prompt.ask_secret(prompts, f"Password for {name}", flag))
 
 
 def read_file_or_stdin(source: str) -> tuple[bytes, str]:
-    """Return a file's content, up to one byte past the size limit, and its name for messages."""
+    """Return a file's content and its name for messages."""
     from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
 
-    if source == prompt.STDIN:
-        return sys.stdin.buffer.read(FILE_BYTES_MAX + 1), "standard input"
-    path = expand_user_path(source)
+    return user_input.read_bytes(source, FILE_BYTES_MAX), Path(user_input.describe(source)).name
+
+
+def load_without_password(source: str) -> "PKIFileContents":
+    """Load the unencrypted objects in a PKI file, for a command that has no password option.
+
+    Raises:
+        StorageError: The file cannot be read.
+        FileRejectedError: The file is empty, too large or damaged.
+    """
+    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
+
     try:
-        with open_file_as_invoking_user(path) as file:
-            return file.read(FILE_BYTES_MAX + 1), path.name
-    except OSError as error:
-        raise click.UsageError(f"cannot read {path}: {error.strerror}") from None
+        return load_pki_file(*read_file_or_stdin(source))
+    except user_input.UnreadableError as error:
+        raise StorageError(error.message) from None

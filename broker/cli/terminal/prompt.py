@@ -1,26 +1,31 @@
 """Prompt the user, only ever on a terminal, and read secrets from files."""
 
-import os
-import stat
-import sys
+import select
 import termios
-import tty
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager
 from typing import BinaryIO, Protocol
 
 import click
 
-from broker.cli.user_files import expand_user_path, open_file_as_invoking_user
+from broker.cli.terminal import user_input
 from broker.display.formatting import escape_for_terminal
-from broker.text import EncodingError, decode_text, read_first_nonblank_line, remove_whitespace
+from broker.errors import FileRejectedError
+from broker.text import (
+    EncodingError,
+    decode_text,
+    normalize_text,
+    read_first_nonblank_line,
+    remove_whitespace,
+)
 
 SECRET_BYTES_MAX = 1024
-PRIVATE_BYTES_MAX = 32_768
+KIT_BYTES_MAX = 32_768
 FILE_PREFIX = "file:"
 KIT_CHARACTERS = 56
-KIT_LINES_MAX = 6
-STDIN = "-"
+KIT_PROMPTS_MAX = 6
+PASTE_PAUSE_S = 0.2
+"""Lines that arrive within this time of each other belong to one paste."""
 
 
 class PromptOptions(Protocol):
@@ -68,19 +73,27 @@ def require_interactive_terminal(prompts: PromptOptions, requirement: str, flag:
         raise click.UsageError(f"{requirement}, but there is no terminal to prompt on: use {flag}")
 
 
-def read_secret_from_file_or_stdin(source: str) -> str:
+def read_secret_from_file_or_stdin(
+    source: str, question: str = "Passphrase", *, is_new: bool = False
+) -> str:
     """Return the first line of the file `source`, or of stdin for `-`.
 
+    A terminal is asked `question`, and twice for a new secret, where a typo would go unnoticed.
+
     Raises:
-        click.UsageError: The input is unreadable, empty or too long.
+        click.UsageError: The input is unreadable, empty or too long, or the two answers differ.
     """
-    secret = _read_first_line(source)
-    if not secret:
-        raise click.UsageError(f"{_format_file_or_stdin_name(source)} is empty")
-    if len(secret.encode()) > SECRET_BYTES_MAX:
-        raise click.UsageError(
-            f"{_format_file_or_stdin_name(source)} is longer than {SECRET_BYTES_MAX} bytes"
-        )
+    name = user_input.describe(source)
+    with _open_secret(source) as file:
+        # Input that precedes the prompt comes from a script, or was visible as it was typed.
+        must_repeat = is_new and file.isatty() and not _has_input(file, timeout_s=0)
+        secret = _read_line(file, question)
+        if not secret:
+            raise click.UsageError(f"{name} is empty")
+        if len(secret.encode()) > SECRET_BYTES_MAX:
+            raise click.UsageError(f"{name} is longer than {SECRET_BYTES_MAX} bytes")
+        if must_repeat and _read_line(file, f"{question} again") != secret:
+            raise click.UsageError("the two entries do not match; nothing was changed")
     return secret
 
 
@@ -91,96 +104,76 @@ def read_totp_code(prompts: PromptOptions, source: str | None, question: str, fl
         click.UsageError: The source is unreadable, or prompting is not possible.
     """
     return remove_whitespace(
-        read_secret_from_file_or_stdin(source) if source else ask_secret(prompts, question, flag)
+        read_secret_from_file_or_stdin(source, question)
+        if source
+        else ask_secret(prompts, question, flag)
     )
 
 
 def read_recovery_kit(prompts: PromptOptions, source: str | None) -> str:
-    """Read the recovery kit from a file, or prompt for its secret."""
-    if source:
-        return read_secret_file_text(source)
-    require_interactive_terminal(prompts, "the recovery kit is required", "--kit-file")
-    return _ask_recovery_kit()
+    """Read the recovery kit from a file or stdin, or prompt for its secret.
 
-
-def _ask_recovery_kit() -> str:
-    """Prompt for the kit's secret of two lines. A paste may add blank lines or a heading."""
-    text = ""
-    with _hide_input():
-        for _ in range(KIT_LINES_MAX):
-            question = "Its next line" if text.strip() else "Recovery kit (its secret)"
-            click.echo(f"{question}: ", nl=False, err=True)
-            line = sys.stdin.readline(SECRET_BYTES_MAX)
-            click.echo(err=True)
-            if not line:
-                raise click.Abort
-            text += line
-            if sum(map(str.isalnum, text)) >= KIT_CHARACTERS:
-                break
-    return text
+    Raises:
+        click.UsageError: The input is unreadable, empty or too long, or there is no terminal.
+    """
+    if not source:
+        require_interactive_terminal(prompts, "the recovery kit is required", "--kit-file")
+        source = user_input.STDIN
+    name = user_input.describe(source)
+    with _open_secret(source) as file:
+        if file.isatty():
+            kit = _ask_recovery_kit(file)
+        else:
+            kit = decode_text(user_input.read_to_end(file, name, KIT_BYTES_MAX))
+            if source != user_input.STDIN:
+                user_input.warn_if_not_private(file, name)
+    if not normalize_text(kit):
+        raise click.UsageError(f"{name} is empty")
+    return kit
 
 
 @contextmanager
-def _hide_input() -> Iterator[None]:
-    """Turn echo off for several lines. `getpass` would discard the rest of a paste after each."""
-    with ExitStack() as stack:
-        with suppress(termios.error, OSError):
-            mode = termios.tcgetattr(sys.stdin)
-            stack.callback(termios.tcsetattr, sys.stdin, termios.TCSAFLUSH, list(mode))
-            mode[tty.LFLAG] &= ~termios.ECHO
-            termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, mode)
-        yield
-
-
-def read_secret_file_text(source: str) -> str:
-    """Read a whole secret file, such as a recovery kit, or stdin for `-`.
-
-    Raises:
-        click.UsageError: The input is unreadable or too long.
-    """
+def _open_secret(source: str) -> Iterator[BinaryIO]:
+    """Open the source of a secret, and report unusable content as a usage error."""
     try:
-        if source == STDIN:
-            raw = sys.stdin.buffer.read(PRIVATE_BYTES_MAX + 1)
-        else:
-            with open_file_as_invoking_user(
-                expand_user_path(source.removeprefix(FILE_PREFIX))
-            ) as file:
-                _warn_if_others_can_access_file(source, file)
-                raw = file.read(PRIVATE_BYTES_MAX + 1)
-        if len(raw) > PRIVATE_BYTES_MAX:
-            raise click.UsageError(
-                f"{_format_file_or_stdin_name(source)} is longer than {PRIVATE_BYTES_MAX} bytes"
-            )
-        return decode_text(raw)
-    except (OSError, EncodingError) as error:
-        raise _build_unreadable_input_error(source, error) from None
+        with user_input.open_stream(source.removeprefix(FILE_PREFIX)) as file:
+            yield file
+    except EncodingError as error:
+        raise click.UsageError(f"cannot read {user_input.describe(source)}: {error}") from None
+    except FileRejectedError as error:
+        raise click.UsageError(error.detail) from None
 
 
-def _read_first_line(source: str) -> str:
-    try:
-        if source == STDIN:
-            return read_first_nonblank_line(sys.stdin.buffer)
-        with open_file_as_invoking_user(expand_user_path(source.removeprefix(FILE_PREFIX))) as file:
-            return read_first_nonblank_line(file)
-    except (OSError, EncodingError) as error:
-        raise _build_unreadable_input_error(source, error) from None
+def _read_line(file: BinaryIO, question: str) -> str:
+    with user_input.prompt_if_terminal(file, question):
+        return read_first_nonblank_line(file)
 
 
-def _warn_if_others_can_access_file(source: str, file: BinaryIO) -> None:
-    """Warn if other users can access the file. Not an error: FAT USB drives have no modes."""
-    if os.fstat(file.fileno()).st_mode & (stat.S_IRWXG | stat.S_IRWXO):
-        sys.stderr.write(
-            f"warning: {escape_for_terminal(_format_file_or_stdin_name(source))} is accessible "
-            "to other "
-            "users: run "
-            "chmod 600 on it, or remove the drive when you are done\n"
-        )
+def _ask_recovery_kit(terminal: BinaryIO) -> str:
+    """Prompt for the kit's secret of two lines. The user may also paste the whole page."""
+    text = ""
+    for _ in range(KIT_PROMPTS_MAX):
+        question = "Its next line" if text.strip() else "Secret of the recovery kit"
+        with user_input.prompt_if_terminal(terminal, question):
+            pasted = _read_paste(terminal)
+        if not pasted:
+            raise click.Abort
+        text += decode_text(pasted)
+        if sum(map(str.isalnum, text)) >= KIT_CHARACTERS:
+            break
+    termios.tcflush(terminal, termios.TCIFLUSH)  # keep an unfinished line from the shell
+    return text
 
 
-def _build_unreadable_input_error(source: str, error: OSError | EncodingError) -> click.UsageError:
-    reason = getattr(error, "strerror", None) or str(error)
-    return click.UsageError(f"cannot read {_format_file_or_stdin_name(source)}: {reason}")
+def _read_paste(terminal: BinaryIO) -> bytes:
+    """Read a line, and any further lines that were pasted with it."""
+    pasted = b""
+    while line := terminal.readline(KIT_BYTES_MAX - len(pasted)):
+        pasted += line
+        if not _has_input(terminal, PASTE_PAUSE_S):
+            break
+    return pasted
 
 
-def _format_file_or_stdin_name(source: str) -> str:
-    return "standard input" if source == STDIN else source
+def _has_input(terminal: BinaryIO, timeout_s: float) -> bool:
+    return bool(select.select([terminal], [], [], timeout_s)[0])

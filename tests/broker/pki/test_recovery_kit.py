@@ -70,3 +70,10 @@ def test_recovery_public_key_matches_known_vector() -> None:
     """Existing backups must stay readable by later releases."""
     stated = "f3821f25c25cd1b064626e830e2ea7277c8cc44aef2ada2a849f89d5e008c623"
     assert derive_recovery_public_key(SECRET) == stated
+
+
+@pytest.mark.parametrize("prefix", ["> ", ">>", "> >\u00a0", "\u200b"])
+def test_recovery_secret_is_extracted_from_quoted_mail(prefix: str) -> None:
+    text = format_recovery_secret(SECRET).replace("-", " ")
+    mail = "".join(f"{prefix}{line}\n" for line in ("secret", text[:34], text[35:]))
+    assert parse_recovery_secret(mail) == SECRET

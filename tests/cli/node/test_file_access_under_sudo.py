@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-import broker.certfiles.loader  # noqa: F401 (the node's user may be unable to import it later)
 from broker.certfiles.output_file import OutputFile
 from broker.cli.commands.guests.output import (
-    read_input_file,
     resolve_output_paths,
     write_certificate_output_files,
 )
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
+from broker.cli.terminal import user_input
 from broker.cli.user_files import (
     copy_if_unreadable_by_node_user,
     expand_user_path,
@@ -22,7 +21,8 @@ from broker.cli.user_files import (
     stage_output_in_data_dir,
     switch_to_user_who_can_create_file,
 )
-from broker.errors import ConflictError, StorageError
+from broker.errors import BackupRejectedError, ConflictError, StorageError
+from broker.wire.backup import FILE_MAGIC
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 NODE = 12345
@@ -48,6 +48,7 @@ def private_dirs(home: Path) -> Iterator[dict[str, Path]]:
     for name, location in locations.items():
         location.mkdir(mode=0o700)
         (location / "secret").write_text(name)
+        (location / "backup").write_bytes(FILE_MAGIC + name.encode())
         (location / "secret").chmod(0o600)
     for path in (locations["ann"], locations["ann"] / "secret"):
         os.chown(path, ANN, -1)
@@ -65,11 +66,21 @@ def test_input_file_of_sudo_user_or_root_is_readable(
     file = private_dirs[whose] / "secret"
     with open_file_as_invoking_user(file) as opened:
         assert opened.read().decode() == whose
-    with copy_if_unreadable_by_node_user(file) as copy:
-        assert copy.read_text() == whose
+    with copy_if_unreadable_by_node_user(file.with_name("backup")) as copy:
+        assert copy.read_bytes() == FILE_MAGIC + whose.encode()
         assert copy.stat().st_uid == NODE
     assert not copy.exists()
     assert os.geteuid() == NODE == node_home_under_sudo.stat().st_uid
+
+
+@pytest.mark.usefixtures("private_dirs", "node_home_under_sudo")
+def test_file_that_is_no_backup_is_rejected_before_it_is_copied(
+    private_dirs: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shutil.copyfileobj", lambda *_: pytest.fail("the file was copied"))
+    file = private_dirs["ann"] / "secret"
+    with pytest.raises(BackupRejectedError), copy_if_unreadable_by_node_user(file):
+        pass
 
 
 def test_output_file_is_owned_by_user_who_can_write_its_directory(
@@ -93,7 +104,7 @@ def test_guest_output_files_are_owned_by_sudo_user(
     wanted = str(private_dirs["ann"] / "tv.pem")
     locations = resolve_output_paths(wanted, "tv", [".pem"])
     write_certificate_output_files(locations, [OutputFile(".pem", b"key", is_secret=True)])
-    assert read_input_file(wanted) == b"key"
+    assert user_input.read_bytes(wanted, 1024) == b"key"
     assert os.geteuid() == NODE == node_home_under_sudo.stat().st_uid
     os.seteuid(0)
     try:

@@ -12,16 +12,20 @@ from broker.pki.recovery_kit import format_recovery_secret, parse_recovery_secre
 
 
 @pytest.mark.parametrize("separator", ["-", "\n  ", "\r\n"])
-def test_pasted_kit_is_read_from_one_line_or_two_without_echo(separator, monkeypatch):
+@pytest.mark.parametrize("source", [None, "-"])
+@pytest.mark.parametrize("heading", ["", "more of the printed page\n" * 8], ids=["secret", "page"])
+def test_pasted_kit_is_read_from_one_line_or_two_without_echo(
+    separator, source, heading, monkeypatch
+):
     secret = bytes(range(32))
     text = format_recovery_secret(secret)
-    pastes = iter([f"\nsecret\n{text[:34]}{separator}{text[35:]}\n".encode()])
+    pastes = iter([f"{heading}\nsecret\n{text[:34]}{separator}{text[35:]}\n".encode()])
     outer, inner = os.openpty()
     with os.fdopen(outer, "wb", 0) as keyboard, os.fdopen(inner) as terminal:
         mode = termios.tcgetattr(terminal)
         monkeypatch.setattr("sys.stdin", terminal)
         monkeypatch.setattr("click.echo", lambda *_, **__: keyboard.write(next(pastes, b"")))
-        typed = read_recovery_kit(SimpleNamespace(is_interactive=True), None)
+        typed = read_recovery_kit(SimpleNamespace(is_interactive=True), source)
         assert select.select([outer], [], [], 0)[0] == []
         assert termios.tcgetattr(terminal) == mode
     assert parse_recovery_secret(typed) == secret

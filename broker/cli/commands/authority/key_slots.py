@@ -191,7 +191,7 @@ def _read_current_passphrase(ctx: CLIContext, source: str | None) -> str:
 
 def _read_new_passphrase(ctx: CLIContext, source: str | None) -> str:
     if source:
-        return read_secret_from_file_or_stdin(source)
+        return read_secret_from_file_or_stdin(source, "New passphrase", is_new=True)
     first = ask_secret(ctx, "New passphrase", "--new-passphrase-file")
     if ask_secret(ctx, "New passphrase again", "--new-passphrase-file") != first:
         raise NameNotAllowedError("the new passphrases do not match", hint="nothing was changed")

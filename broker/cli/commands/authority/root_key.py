@@ -26,10 +26,7 @@ kit_option = click.option(
 
 def read_kit(ctx: CLIContext, source: str | None) -> str:
     """Read the part of a recovery kit that can contain the secret, or prompt for the secret."""
-    kit = prompt.read_recovery_kit(ctx, source)[: wire.KIT_LENGTH_MAX]
-    if not kit:
-        raise click.UsageError("the recovery kit is empty")
-    return kit
+    return prompt.read_recovery_kit(ctx, source)[: wire.KIT_LENGTH_MAX]
 
 
 def read_secrets(

@@ -17,6 +17,7 @@ from broker.cli.commands.certificates.service_certs import remove, renew_service
 from broker.cli.context import CLIContext
 from broker.cli.node import certificates
 from broker.cli.options import DURATION, CommandGroup, CommandWithGlobalOptions, pass_session
+from broker.cli.terminal import pki_input, user_input
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -320,21 +321,21 @@ def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSumma
 
 
 @cert.command("needs-renewal", cls=CommandWithGlobalOptions)
-@click.argument("file", required=False, type=click.Path(path_type=Path))
+@click.argument("file", required=False, type=click.Path(readable=False))
 @click.option(
     "--expires-in",
     type=DURATION,
     help="Treat the certificate as due if it expires within this time.",
 )
 @pass_session
-def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | None) -> int:
+def needs_renewal(ctx: CLIContext, *, file: str | None, expires_in: Duration | None) -> int:
     """Check whether a certificate is due for renewal.
 
     Checks FILE, or this host's certificate by default. Works while the node is stopped. Exit
     status: 0 due, 1 not due, 2 missing, 255 other error.
     """
     try:
-        leaf = certificates.read_leaf_summary(file or get_live_certificate_dir(ctx) / "cert.pem")
+        leaf = _read_certificate(file or str(get_live_certificate_dir(ctx) / "cert.pem"))
         due_at = (
             leaf.not_after - expires_in.s if expires_in else _compute_renewal_due_time(ctx, leaf)
         )
@@ -344,13 +345,25 @@ def needs_renewal(ctx: CLIContext, *, file: Path | None, expires_in: Duration | 
         print_error_and_get_exit_status("certmesh cert needs-renewal", error, as_json=ctx.json)
         return EXIT_ERROR
     except OSError as error:
-        problem = errors.MalformedMessageError(f"cannot read {file}: {error.strerror}")
+        problem = errors.MalformedMessageError(f"cannot read {error.filename}: {error.strerror}")
         print_error_and_get_exit_status("certmesh cert needs-renewal", problem, as_json=ctx.json)
         return EXIT_ERROR
     due = due_at <= wall_clock_s()
     return _print_needs_renewal_result(
         ctx, EXIT_DUE if due else EXIT_NOT_DUE, "due" if due else "not due"
     )
+
+
+def _read_certificate(source: str) -> certificates.LeafSummary:
+    """Summarize a file's certificate. No error is a usage error, whose status means "missing"."""
+    try:
+        return certificates.summarize_file(*pki_input.read_file_or_stdin(source))
+    except user_input.UnreadableError as error:
+        if error.is_missing:
+            raise FileNotFoundError(source) from None
+        raise errors.MalformedMessageError(error.message) from None
+    except errors.FileRejectedError as error:
+        raise errors.MalformedMessageError(error.detail, hint=error.hint) from None
 
 
 def _compute_renewal_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:

@@ -64,12 +64,11 @@ def inspect_file(ctx: CLIContext, *, file: str, password_file: str) -> int:
 
 
 def _describe(ctx: CLIContext, source: str, password_file: str, now: int) -> "list[Description]":
-    from broker.certfiles import describe, describe_ssh, loader, objections, pem  # noqa: PLC0415 (slow import)
+    from broker.certfiles import describe, describe_ssh, objections, pem  # noqa: PLC0415 (slow import)
 
     content, name = read_file_or_stdin(source)
     text = pem.decode_leniently(content)
-    is_ssh = len(content) <= loader.FILE_BYTES_MAX and pem.BEGIN not in text
-    if is_ssh and (items := describe_ssh.describe_ssh_keys(text, now)):
+    if pem.BEGIN not in text and (items := describe_ssh.describe_ssh_keys(text, now)):
         return items
     mesh_files = _read_mesh_trust_files(ctx)
     items = open_pki_file(

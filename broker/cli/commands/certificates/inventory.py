@@ -18,6 +18,7 @@ from broker.cli.commands.members import table
 from broker.cli.context import CLIContext
 from broker.cli.node import removal
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal import pki_input
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
 from broker.display import vocabulary
@@ -229,9 +230,7 @@ def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:
         return re.sub("[: ]", "", match[1]).lstrip("0") or "0", b""
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
-
-    der = load_pki_file(output.read_input_file(target), target).get_leaf_certificate()
+    der = pki_input.load_without_password(target).get_leaf_certificate()
     return f"{abs(x509.load_der_x509_certificate(der).serial_number):x}"[:128], der
 
 

@@ -17,7 +17,6 @@ from broker.cli.commands.guests.output import (
     format_granted_names,
     format_renewal_method,
     print_step_after_grant,
-    read_input_file,
     write_certificate_output_files,
 )
 from broker.cli.commands.guests.probe import (
@@ -30,6 +29,7 @@ from broker.cli.commands.guests.revoke import revoke
 from broker.cli.context import CLIContext
 from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session, share_option
+from broker.cli.terminal import pki_input
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
@@ -127,10 +127,9 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     them. A DEVICE that already has a certificate keeps its names.
     """
     from broker.certfiles import certificate_formats  # noqa: PLC0415 (slow import)
-    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
 
     form, paths = choose_output_files(form, output, label, has_key=False)
-    request = load_pki_file(read_input_file(csr), csr).request()
+    request = pki_input.load_without_password(csr).request()
     csr_names = certificate_formats.get_csr_names(request)
     params = IssueGuestCertificate(label, request, names, use, lifetime.s if lifetime else 0)
     result = _request_certificate(ctx, params, csr_names)
@@ -218,7 +217,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     if form != "p12" and (modern or password_file):
         raise click.UsageError("--modern and --password-file require --format p12")
     password = (
-        read_secret_from_file_or_stdin(password_file)
+        read_secret_from_file_or_stdin(password_file, "New password", is_new=True)
         if password_file
         else certificate_formats.generate_pkcs12_password()
     )

@@ -128,17 +128,6 @@ def write_certificate_output_files(paths: Sequence[Path], files: Sequence[Output
             ) from None
 
 
-def read_input_file(source: str) -> bytes:
-    """Read a user-supplied file, stopping one byte past the size limit."""
-    from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
-
-    try:
-        with user_files.open_file_as_invoking_user(user_files.expand_user_path(source)) as file:
-            return file.read(FILE_BYTES_MAX + 1)
-    except OSError as error:
-        raise StorageError(f"cannot read {source}: {error.strerror}") from None
-
-
 def print_step_after_grant(ctx: CLIContext, service: str, host: str) -> None:
     """Never print a bare `cert add`, which would replace the options of an existing service."""
     ctx.screen.print_note(f"if {host} has this service, run there: certmesh cert renew {service}")

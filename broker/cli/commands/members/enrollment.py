@@ -76,7 +76,8 @@ def rotate_totp(ctx: CLIContext, *, start: bool, code_file: str | None) -> None:
         _print_enrollment_status(
             ctx,
             _confirm_totp_secret(
-                ctx.create_api_client(), read_secret_from_file_or_stdin(code_file)
+                ctx.create_api_client(),
+                read_secret_from_file_or_stdin(code_file, "Code from the new key"),
             ),
             schema="enrollment-rotate-totp",
         )

@@ -15,8 +15,8 @@ from typing import IO
 import msgspec
 
 from broker.cli.file_extensions import require_format_fits
+from broker.cli.terminal import user_input
 from broker.cli.user_files import (
-    open_file_as_invoking_user,
     switch_to_user_who_can_create_file,
     switch_to_user_who_can_replace_file,
 )
@@ -40,14 +40,14 @@ def read_audit_export_entries(path: Path) -> Iterator[AuditLogEntry]:
         StorageError: The file cannot be read.
     """
     try:
-        with open_file_as_invoking_user(path) as file:
+        with user_input.open_stream(path) as file:
             for number, text in iter_numbered_decoded_lines(file):
                 if text.strip():
                     yield _parse_entry(text, number)
     except EncodingError as error:
         raise MalformedMessageError(f"{path}: {error}") from None
-    except OSError as error:
-        raise StorageError(f"cannot read {path}: {error.strerror}") from None
+    except user_input.UnreadableError as error:
+        raise StorageError(error.message) from None
 
 
 @contextmanager

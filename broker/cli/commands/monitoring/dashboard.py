@@ -241,7 +241,7 @@ def _make_certificate(
 
     _, paths = choose_output_files("p12", output, request.person, has_key=True)
     password = (
-        read_secret_from_file_or_stdin(password_file)
+        read_secret_from_file_or_stdin(password_file, "New password", is_new=True)
         if password_file
         else formats.generate_pkcs12_password()
     )

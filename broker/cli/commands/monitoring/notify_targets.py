@@ -228,7 +228,7 @@ def _get_file_paths(ctx: CLIContext, kind: str) -> tuple[Path, Path]:
 
 def _read_secret(ctx: CLIContext, target: NotifyTarget, source: str | None) -> bytes:
     if source:
-        secret = read_secret_from_file_or_stdin(source)
+        secret = read_secret_from_file_or_stdin(source, "Token, password or secret")
     else:
         question = f"Password for {target.user}" if target.user else "Application token"
         secret = ask_secret(ctx, question, "--secret-file")

@@ -144,6 +144,7 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
     help="Put a CRL distribution point under this http:// URL into certificates.",
 )
 @click.option("--kit", default="", metavar="FILE", help="Write a printable recovery kit to FILE.")
+@click.option("--qr", is_flag=True, help="Also print the TOTP key as a QR code on stderr.")
 @add_node_options
 @pass_session
 def init(ctx: CLIContext, /, **options: Any) -> int:
@@ -185,7 +186,11 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         profiles.get_profile(options["profile"] or _prompt_for_profile(ctx)), options
     )
     source = options["passphrase_file"]
-    ca_passphrase = read_secret_from_file_or_stdin(source) if source else generate_passphrase()
+    ca_passphrase = (
+        read_secret_from_file_or_stdin(source, "New passphrase", is_new=True)
+        if source
+        else generate_passphrase()
+    )
     home = prepare_node_home_directory(
         ctx.home,
         node.requested_settings(),
@@ -213,6 +218,11 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         created = msgspec.structs.replace(created, recovery="")
     elif kit is not None:
         status = Exit.ATTENTION
+    warn_about_bridge_network(ctx)
+    if options["qr"] and created.totp_uri:
+        ctx.screen.print_note("TOTP key, to scan with an authenticator app:")
+        draw_qr(created.totp_uri, sys.stderr)
+        sys.stderr.flush()
     _print_new_mesh(
         ctx,
         created,
@@ -221,7 +231,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         sign=sign,
         is_root_constrained=ca_options.constrain_root,
     )
-    warn_about_bridge_network(ctx)
+    if kit is not None and status == Exit.OK:
+        ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
     return status
 
 
@@ -292,7 +303,6 @@ def _try_write_recovery_kit(ctx: CLIContext, kit: Path, created: CreateMeshResul
             f"{error.detail}; no recovery kit was written, so the secret is shown below, only once",
         )
         return False
-    ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
     return True
 
 
@@ -372,10 +382,13 @@ def _print_new_mesh(
         f'mesh "{created.name}" created; this host is {created.host}, domain {created.domain}'
     )
     screen.line()
-    rows = _build_new_mesh_summary_rows(ctx, created, words, profile)
+    rows = [
+        ("CA", f"sha256 {group_digits(created.pin)}"),
+        ("profile", f"{profile.name}: {profiles.describe_profile(profile)}"),
+        ("settings", str(ctx.settings_file)),
+    ]
     rows += _build_permitted_name_rows(ctx, created, is_root_constrained=is_root_constrained)
     screen.print_label_value_pairs(rows)
-    _print_totp_qr(ctx, created)
     screen.line()
     screen.line("next")
     if profile.operator_required and not ctx.operator and os.geteuid() == 0:
@@ -392,23 +405,24 @@ def _print_new_mesh(
             else remark
         )
         screen.line(f"  {line}{remark}")
+    _print_secrets(ctx, created, words)
 
 
-def _build_new_mesh_summary_rows(
-    ctx: CLIContext, created: CreateMeshResult, ca_passphrase: str, profile: ProfileDefaults
-) -> list[tuple[str, str]]:
+def _print_secrets(ctx: CLIContext, created: CreateMeshResult, ca_passphrase: str) -> None:
+    """Print the one-time secrets. Call this last, so that they stay on a 24-line screen."""
     key = created.totp_key or "".join(urlsplit(created.totp_uri).query.partition("secret=")[2:])
-    rows = [("CA", f"sha256 {group_digits(created.pin)}")]
-    if ca_passphrase:
-        rows.append(("passphrase", ca_passphrase))
-        rows.append(("", "write this down now: it unlocks the CA and is shown only once"))
+    rows = []
     if key:
         rows.append(("TOTP key", group_digits(key.partition("&")[0].replace(" ", ""))))
-        rows.append(("", "add this key to an authenticator app to enroll hosts with TOTP codes"))
+        rows.append(("", "optional: lets hosts join with a code from an authenticator app"))
+    if ca_passphrase:
+        rows.append(("passphrase", ca_passphrase))
+        rows.append(("", "unlocks the CA; you need it to renew the CA or add a domain"))
     rows += _build_recovery_secret_rows(created)
-    rows.append(("profile", f"{profile.name}: {profiles.describe_profile(profile)}"))
-    rows.append(("settings", str(ctx.settings_file)))
-    return rows
+    if rows:
+        ctx.screen.line()
+        ctx.screen.line("write this down now: it is shown only once")
+        ctx.screen.verbatim.print_label_value_pairs(rows)
 
 
 def _build_permitted_name_rows(
@@ -435,15 +449,4 @@ def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, st
         return []
     first, *others = recovery_kit.format_secret_lines(created.recovery)
     rows = [("recovery", first), *(("", line) for line in others)]
-    return [
-        *rows,
-        ("", "write this down now: you need it to restore the CA from a backup"),
-        ("", "and to renew the CA or add a domain once a standby has taken over"),
-    ]
-
-
-def _print_totp_qr(ctx: CLIContext, created: CreateMeshResult) -> None:
-    """Print the TOTP QR code, but only to a terminal."""
-    if not created.totp_uri or not sys.stdout.isatty() or ctx.quiet:
-        return
-    draw_qr(created.totp_uri, sys.stdout)
+    return [*rows, ("", "the recovery kit: you cannot restore a backup without it")]

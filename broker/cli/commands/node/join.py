@@ -9,7 +9,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import Any, BinaryIO
 
 import click
 import msgspec
@@ -37,7 +37,7 @@ from broker.cli.node.options import (
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.ssh import guard
-from broker.cli.terminal import prompt
+from broker.cli.terminal import prompt, user_input
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import boottime_ms
 from broker.display import rejoin_hint
@@ -71,7 +71,7 @@ def reject_totp_code_on_command_line(
     _context: click.Context, _option: click.Parameter, value: str | None
 ) -> str | None:
     """Accept only `-` for --totp, because other local users can read command-line arguments."""
-    if value not in {None, prompt.STDIN}:
+    if value not in {None, user_input.STDIN}:
         raise click.UsageError(
             "do not pass a TOTP code as an argument, where other users can see it; use --totp - "
             "(stdin) or --totp-file PATH"
@@ -166,7 +166,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
 
 def _read_piped_invite(ctx: CLIContext, invite_args: tuple[str, ...]) -> tuple[str, ...]:
     """Read an invite from stdin early, to compare it with this node's existing membership."""
-    if invite_args != (prompt.STDIN,) or not ctx.settings_file.exists() or sys.stdin.isatty():
+    if invite_args != (user_input.STDIN,) or not ctx.settings_file.exists() or sys.stdin.isatty():
         return invite_args
     ticket = _read_invite_from_stdin()
     return (encode_invite(ticket) if ticket else "",)
@@ -256,7 +256,7 @@ def _find_existing_membership(
         InviteUsedError: This host was removed, and the invite is the one that it first joined with.
     """
     invite_args, pin = options["invite"], options["pin"]
-    if not (invite_args or pin) or invite_args == (prompt.STDIN,):
+    if not (invite_args or pin) or invite_args == (user_input.STDIN,):
         return None
     ticket = (
         None
@@ -362,7 +362,7 @@ def _require_pin_matches_invite(pin: str, ticket: InviteTicket) -> None:
 
 def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
     """Decode the invite from the arguments, or from stdin for `-`."""
-    if invite_args != (prompt.STDIN,):
+    if invite_args != (user_input.STDIN,):
         return decode_invite(" ".join(invite_args))
     if (ticket := _read_invite_from_stdin()) is None:
         raise click.UsageError("expected an invite on standard input, but it is empty")
@@ -370,13 +370,21 @@ def _read_invite(invite_args: tuple[str, ...]) -> InviteTicket:
 
 
 def _read_invite_from_stdin() -> InviteTicket | None:
+    with (
+        user_input.open_stream(user_input.STDIN) as file,
+        user_input.prompt_if_terminal(file, "Paste the invite, or press Ctrl-D to stop"),
+    ):
+        return _find_invite(file)
+
+
+def _find_invite(file: BinaryIO) -> InviteTicket | None:
     """Return the invite, or None if the input is blank.
 
     Pasted text has no end marker on a terminal, so decoding is attempted after each line.
     """
     text = ""
     try:
-        for number, line in iter_numbered_decoded_lines(sys.stdin.buffer):
+        for number, line in iter_numbered_decoded_lines(file):
             text += f"{line}\n"
             with contextlib.suppress(errors.InviteMalformedError):
                 return decode_invite(text)

@@ -36,8 +36,10 @@ What it is
     With this page and a backup file, you can restore the CA on a new machine, even without the
     passphrase. Anyone who has this page and the disk of a CA host can do the same. Store it in a
     safe place, separately from the backups. The secret also opens the root key on any CA host,
-    for `certmesh ca renew` and `certmesh ca reissue`. Once a standby has taken over, nothing else
-    opens that key. If you lose the passphrase: certmesh ca slot add passphrase --kit
+    for `certmesh ca renew` and `certmesh ca reissue`.
+
+    If you lose the passphrase:  certmesh ca slot add passphrase --kit
+    To replace this kit:         certmesh ca slot add recovery
 
 How to use it
     1. Install certmesh on the new machine. Copy a backup file (*.cmbackup) there.

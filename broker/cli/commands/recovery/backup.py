@@ -213,7 +213,9 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
     params = msgspec.structs.replace(
         params,
         verify_only=False,
-        new_passphrase=prompt.read_secret_from_file_or_stdin(source) if source else "",
+        new_passphrase=prompt.read_secret_from_file_or_stdin(source, "New passphrase", is_new=True)
+        if source
+        else "",
     )
     _print_backup_info(
         ctx, "backup-restore", _restore_backup_into_node_home(ctx, file, params, info, options)

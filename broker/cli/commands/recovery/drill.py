@@ -20,7 +20,7 @@ from broker.cli.node.subprocesses import build_helper_crash_error, run_python_mo
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal import check_output
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.prompt import read_secret_file_text
+from broker.cli.terminal.prompt import read_recovery_kit
 from broker.clock import wall_clock_s
 from broker.display import survival
 from broker.display.duration import format_duration
@@ -127,7 +127,7 @@ def restore(ctx: CLIContext, *, file: Path | None, kit_file: str | None) -> int:
     3 passed with warnings, 1 failed.
     """
     require_mesh_membership(ctx)
-    kit = read_secret_file_text(kit_file) if kit_file else ""
+    kit = read_recovery_kit(ctx, kit_file) if kit_file else ""
     ctx.screen.print_note("running the drill on a copy; live data is not changed")
     steps = tuple(run_restore_drill(ctx, file, kit))
     summary_without_kit = "the backup is intact, but decryption was not tested"
