@@ -1,7 +1,9 @@
 """Decide whether a key holder can be sure that it knows every revocation.
 
-OCSP says `good`, and `ssh export` on the primary reports success, only if it can.
+OCSP says `good`, and `ssh export` on the primary omits its warning, only if it can.
 """
+
+from collections.abc import Collection
 
 from broker.core.caller import Moment
 from broker.failover import member_queries
@@ -34,10 +36,27 @@ def find_doubt(roster: RosterState, caller: Moment) -> OCSPRefusal:
     return "clock" if is_clock_too_skewed_to_issue(node, caller.now) else ""
 
 
-def _may_members_know_more(roster: RosterState, now_ms: Millis) -> bool:
+def is_only_missing_contact(roster: RosterState, now_ms: Millis) -> bool:
+    """Return whether this is a working primary that is not recovering any revocations.
+
+    Its only possible doubt is then that a key holder that it cannot reach has taken over.
+    """
+    node = roster.node
+    if node.election is None or not node.is_active_primary or node.hold_reason():
+        return False
+    if node.election.write_blocker(node.get_election_inputs(), now_ms):
+        return False
+    key_holders = node.get_other_key_holder_endpoints()
+    return not _may_members_know_more(roster, now_ms, excused=key_holders)
+
+
+def _may_members_know_more(
+    roster: RosterState, now_ms: Millis, excused: Collection[str] = ()
+) -> bool:
     """Return whether a member may yet prove a revocation that a restore or a rollback has lost.
 
-    A rollback looks like any other start until a member's heartbeat reveals it.
+    A rollback looks like any other start until a member's heartbeat reveals it. The
+    heartbeats of the `excused` hosts are not awaited.
     """
     node, failover, started_ms = roster.node, roster.failover, roster.core.started_ms
     if list_members_silent_since_restore(roster) or member_queries.has_pending_fetches(failover):
@@ -48,7 +67,7 @@ def _may_members_know_more(roster: RosterState, now_ms: Millis) -> bool:
     return not all(
         node.election.contacts.has_contact_since(host, started_ms)
         for member_id, host in roster.ledger.list_active_member_ids_and_hosts()
-        if host != node.host and member_id not in node.presence.timer_ids
+        if host != node.host and host not in excused and member_id not in node.presence.timer_ids
     )
 
 

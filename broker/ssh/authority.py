@@ -50,7 +50,10 @@ def get_ssh_trust_view(
     view = SSHTrustView(
         trust, bundle.pin, bundle.head.term, bundle.bundle_sequence, subject, bundle.ssh_pins
     )
-    view = replace(view, doubt=_find_doubt(roster, bundle, caller))
+    if reason := _find_doubt(roster, bundle, caller):
+        is_accepted = not roster.node.get_membership_rejection_reason()
+        is_advisory = is_accepted and doubt.is_only_missing_contact(roster, caller.now_ms)
+        view = replace(view, doubt=reason, is_doubt_advisory=is_advisory)
     if not (pins := view.list_replaced_pins()) or roster.ledger.is_offline:
         return view
     published = roster.ledger.list_ssh_authorities()

@@ -32,7 +32,8 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     `proof_subject` is what this node's host keys sign to prove that they are its own.
     `ssh_pins` names the mesh's CAs that have had SSH keys, including replaced ones. `replaced` has
     the keys of those that hosts no longer trust. Only a key holder knows them. `doubt` says why
-    all of this may be out of date.
+    all of this may be out of date. It is advisory on a primary that only lacks contact with the
+    other key holders.
     """
 
     trust: ssh_trust.SSHTrust
@@ -43,6 +44,7 @@ class SSHTrustView(Reply, frozen=True, tag="ssh-trust-view"):
     ssh_pins: tuple[ids.Hex, ...] = ()
     replaced: tuple[ssh_trust.SSHAuthority, ...] = ()
     doubt: ids.Text = ""
+    is_doubt_advisory: bool = False
 
     def list_replaced_pins(self) -> list[str]:
         """Return the pins of the CAs that have had SSH keys, and that hosts no longer trust."""

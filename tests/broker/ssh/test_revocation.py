@@ -396,8 +396,33 @@ def test_host_that_misses_revocations_doubts_its_own_lists(make_mesh: MakeMesh, 
         mesh[host].restart()
     else:
         mesh.run(20_000, until=lambda: get_doubt(host))
-    assert get_doubt(host)
+    view = mesh[host].ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView)
+    assert (bool(view.doubt), view.is_doubt_advisory) == (True, host == "atlas")
     assert host == "atlas" or get_doubt("atlas") == ""
     if fault != "revoked":
         mesh.cuts.clear()
         mesh.run(30_000, until=lambda: not get_doubt(host))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_doubt_of_primary_without_its_standby_is_advisory(make_mesh: MakeMesh, is_restarted):
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    sign_user(mesh["atlas"], "alice", make_ssh_public_key())
+    mesh.partition("atlas", "birch")
+    if is_restarted:
+        mesh["atlas"].restart()
+    mesh.run(90_000)
+    view = mesh["atlas"].ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView)
+    assert (bool(view.doubt), view.is_doubt_advisory) == (True, True)
+
+
+def test_doubt_of_primary_that_awaits_a_member_after_a_start_is_not_advisory(make_mesh: MakeMesh):
+    mesh = make_mesh("birch")
+    sign_user(mesh["atlas"], "alice", make_ssh_public_key())
+    mesh.partition("atlas", "birch")
+    mesh["atlas"].restart()
+    mesh.run(1_000)
+    view = mesh["atlas"].ask(Service.CONSOLE, GetSSHTrust(), SSHTrustView)
+    assert (bool(view.doubt), view.is_doubt_advisory) == (True, False)

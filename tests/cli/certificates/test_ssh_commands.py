@@ -127,11 +127,13 @@ def test_export_overrides_a_replaced_ca_or_names_its_lines(
 
 
 @pytest.mark.parametrize("what", ["known-hosts", "user-ca", "host-krl", "user-krl"])
-def test_export_that_may_be_outdated_warns_and_exits_with_3(console, certmesh, what):
+@pytest.mark.parametrize(("is_advisory", "status"), [(False, 3), (True, 0)])
+def test_export_that_may_be_outdated_warns(console, certmesh, what, is_advisory, status):
     trust = SSHTrust(SSHAnchors((SSHAuthority("aa", "ab" * 32, "cd" * 32),)))
-    console.answer("GET", "/v1/ssh/trust", SSHTrustView(trust, "aa", 1, 1, doubt="cut off"))
+    view = SSHTrustView(trust, "aa", 1, 1, doubt="cut off", is_doubt_advisory=is_advisory)
+    console.answer("GET", "/v1/ssh/trust", view)
     done = certmesh("ssh", "export", what, "--json")
-    assert (done.status, bool(done.body["base64"])) == (3, True)
+    assert (done.status, bool(done.body["base64"])) == (status, True)
     assert [one["code"] for one in done.body["problems"]] == ["ssh.export_outdated"]
 
 

@@ -151,6 +151,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
 
     Prefer -o to a redirection: a failure would leave the file empty, and sshd refuses every key
     while its revocation list is. Exits with status 3 if this host's copy may be out of date.
+    A primary that is only missing its standby warns, but exits with status 0.
     """
     if ports and what != "known-hosts":
         raise click.UsageError("--port applies only to known-hosts")
@@ -205,7 +206,7 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
         ctx.screen.print_json(
             "ssh-export", {"what": what, "base64": base64.b64encode(content).decode()}
         )
-    return Exit.ATTENTION if view.doubt else Exit.OK
+    return Exit.ATTENTION if view.doubt and not view.is_doubt_advisory else Exit.OK
 
 
 def _confirm_loss_of_keys(ctx: CLIContext, path: Path) -> None:
