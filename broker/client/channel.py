@@ -4,10 +4,21 @@ from typing import Any, Protocol
 
 import zmq
 
-from broker.client.protocol import broker_unavailable_error
+from broker.client.protocol import WaitingForLedgerError, broker_unavailable_error
 from broker.errors import MeshError, UnavailableError
 from broker.runtime.paths import Paths
 from broker.runtime.sockets import connect_dealer
+
+__all__ = [
+    "READABLE",
+    "WRITABLE",
+    "Channel",
+    "Connector",
+    "LocalChannel",
+    "LocalConnector",
+    "PlainContext",
+    "WaitingForLedgerError",
+]
 
 PlainContext = zmq.Context["zmq.Socket[bytes]"]
 READABLE, WRITABLE = int(zmq.POLLIN), int(zmq.POLLOUT)
@@ -71,6 +82,14 @@ class Channel:
         self.socket.close(linger=0)
 
 
+class LocalChannel(Channel):
+    """A channel to the broker of the node at `paths`."""
+
+    def __init__(self, socket: "zmq.Socket[bytes]", paths: Paths) -> None:
+        super().__init__(socket)
+        self.paths = paths
+
+
 class Connector(Protocol):
     """Opens a client's channels to a broker."""
 
@@ -87,7 +106,8 @@ class LocalConnector:
 
     def open_channels(self, context: PlainContext, identity: bytes) -> tuple[Channel, Channel]:
         """Open both channels with one identity, so that READY on one registers both."""
+        paths = self._paths
         return (
-            Channel(connect_dealer(context, self._paths.control_socket, identity)),
-            Channel(connect_dealer(context, self._paths.requests_socket, identity)),
+            LocalChannel(connect_dealer(context, paths.control_socket, identity), paths),
+            LocalChannel(connect_dealer(context, paths.requests_socket, identity), paths),
         )

@@ -17,6 +17,7 @@ from broker.wire.ids import Service
 from broker.wire.liveness import HEARTBEATS_PER_DEADLINE, Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.messages import RequestEnvelope
 from broker.wire.node import GetNode
+from broker.wire.reasons import Reason
 from broker.wire.roster import RecordHeartbeat
 from broker.wire.watchdog import ReportProcesses
 
@@ -38,6 +39,10 @@ HEARTBEAT_DEADLINE_MS_MIN = 1000
 START_HINT = "start it with `certmesh up`"
 
 R = TypeVar("R", bound=Reply)
+
+
+class WaitingForLedgerError(errors.UnavailableError):
+    """The broker process is running but has not been able to open its database yet."""
 
 
 class ClientIdentity(msgspec.Struct, frozen=True):
@@ -102,6 +107,8 @@ def error_from_fault(fault: ErrorReply) -> errors.MeshError:
         error_class = errors.map_error_codes_to_classes()[errors.ErrorCode(fault.code)]
     except (ValueError, KeyError):
         error_class = errors.InternalError
+    if error_class is errors.UnavailableError and fault.reason == Reason.LEDGER_AWAITED:
+        error_class = WaitingForLedgerError
     return error_class(
         fault.detail,
         hint=fault.hint,

@@ -35,6 +35,7 @@ CONTENTS = {
     "Reference": (
         *("reference/commands", "reference/screens", "reference/settings", "reference/files"),
         *("reference/states", "reference/http", "reference/rights", "reference/metrics"),
+        "reference/python",
     ),
     "Contribute": ("development", "architecture", "decisions", "CHANGELOG"),
 }

@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from broker.client.channel import WaitingForLedgerError
 from broker.client.sync_client import BrokerClient
-from broker.errors import BadPassphraseError, DeadlineError, ThrottledError, UnavailableError
+from broker.errors import BadPassphraseError, DeadlineError, ThrottledError
 from broker.ledger.ledger import Ledger
 from broker.ledger.postgres.dsn import START_HINT
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
@@ -243,7 +244,7 @@ def test_client_reports_that_broker_is_waiting_for_database(home: Path) -> None:
     unreachable_database = f'[broker]\ndatabase = "postgresql://certmesh@/certmesh?host={home}"\n'
     broker.paths.settings.write_text(broker.paths.settings.read_text() + unreachable_database)
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
-        with pytest.raises(UnavailableError, match="connection to server") as caught:
+        with pytest.raises(WaitingForLedgerError, match="connection to server") as caught:
             console.ask(GetNode(), NodeView, timeout_ms=int(PATIENCE_S * 1000))
         assert caught.value.reason == Reason.LEDGER_AWAITED
         assert START_HINT in caught.value.hint
