@@ -89,6 +89,12 @@ def compute_pem_fingerprints(text: str) -> frozenset[str]:
     return frozenset(pins)
 
 
+def find_certificate(text: str, pin: str) -> str:
+    """Return the certificate in PEM text that has this fingerprint, or ""."""
+    blocks = (block for block in _PEM.findall(text) if pin in compute_pem_fingerprints(block))
+    return next(map(normalize_pem, blocks), "")
+
+
 def normalize_pem(pem: str) -> str:
     """Re-encode a PEM certificate in canonical form."""
     return ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem.strip()))

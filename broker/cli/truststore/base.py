@@ -51,6 +51,8 @@ class UnavailableStore(msgspec.Struct, frozen=True):
     """A placeholder for a trust store that cannot be used on this host."""
 
     finding: Finding
+    is_empty: bool = False
+    """The store has not been created yet, so it trusts no root."""
 
     def get_anchor_install_status(self, _anchor: TrustAnchor) -> Finding:
         """Return the status that explains why this trust store is unusable."""

@@ -1,12 +1,14 @@
 """The user's NSS databases: the shared one that Chromium uses, and Firefox profiles.
 
-Each database is a directory managed with `certutil`. An entry counts as ours only if the
-certificate under our nickname matches the pin. Chromium 146 and Firefox 147 moved their databases
-to XDG paths but keep using an old one if it exists. Snaps and Flatpaks have their own home
-directories.
+Each database is a directory managed with `certutil`. NSS keeps the nickname under which it first
+saw a certificate, for example in a .p12 file, so the root is identified by its fingerprint.
+Chromium 146 and Firefox 147 moved their databases to XDG paths but keep using an old one if it
+exists. Snaps and Flatpaks have their own home directories.
 """
 
+import contextlib
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +23,7 @@ from broker.cli.node.system_tools import (
 from broker.cli.truststore.anchor import (
     NAME_PREFIX,
     TrustAnchor,
-    compute_pem_fingerprints,
+    find_certificate,
     parse_installed_anchor,
 )
 from broker.cli.truststore.base import Finding, State, Store, UnavailableStore
@@ -34,6 +36,11 @@ REGULAR_UID_MIN = 1000
 """UID_MIN in login.defs(5). Lower UIDs are system accounts."""
 TRUSTED_FOR_SERVERS = "C,,"
 """Trust the CA for TLS servers only, not for email or code signing."""
+UNTRUSTED = ",,"
+_LISTING_ROW = re.compile(r"^(\S.*?) +(\w*),\w*,\w* *$", re.MULTILINE)
+_FINGERPRINT_AND_SSL_FLAGS = re.compile(
+    r"Fingerprint \(SHA-256\):\s+([0-9A-F:]+)(.*?)(?:Email Flags:|\nCertificate:|\Z)", re.DOTALL
+)
 _DATABASE = "cert9.db"
 _SHARED = (
     ".pki/nssdb",
@@ -91,7 +98,7 @@ def find_nss_stores(dirs: UserHomeAndXDGPaths) -> tuple[Store, ...]:
     """Return a user's NSS stores, or a placeholder that explains why none is usable."""
     databases = tuple(dict.fromkeys(_find_nss_databases(dirs)))
     if not databases:
-        return (UnavailableStore(_explain_missing_database(dirs)),)
+        return (UnavailableStore(_explain_missing_database(dirs), is_empty=True),)
     tool = shutil.which(TOOL, path=build_executable_search_path())
     if tool is None:
         hint = distro.format_install_hint(TOOL, dirs.root)
@@ -149,17 +156,19 @@ class NSSStore(msgspec.Struct, frozen=True):
 
     def list_anchors(self) -> list[TrustAnchor]:
         """Return the roots that certmesh has installed here."""
-        # The last column has the trust flags. Someone else's nickname may contain spaces.
-        names = (
-            line.strip().rpartition(" ")[0].strip()
-            for line in self._run_certutil("-L").splitlines()
-        )
         return [
             anchor
-            for name in names
+            for name, _ in self._list_entries()
             if name.startswith(NAME_PREFIX)
             for anchor in parse_installed_anchor(name, self._run_certutil("-L", "-a", "-n", name))
         ]
+
+    def find_anchor(self, pin: str) -> TrustAnchor | None:
+        """Return the trusted root with this fingerprint. Its nickname stands in for the mesh."""
+        if not (nickname := self._find_trusted_nickname(pin)):
+            return None
+        pem = find_certificate(self._run_certutil("-L", "-a", "-n", nickname), pin)
+        return TrustAnchor(nickname, pin, pem)
 
     def install(self, anchor: TrustAnchor) -> None:
         """Add the root to the database.
@@ -174,10 +183,16 @@ class NSSStore(msgspec.Struct, frozen=True):
         )
 
     def uninstall(self, anchor: TrustAnchor) -> None:
-        """Remove the root from the database. Raises the same errors as `install`."""
+        """Stop trusting the root. Raises the same errors as `install`.
+
+        An entry that the user imported stays without trust, as part of a client's chain. So does
+        one that shares its subject with another, because `certutil -D` might delete the other.
+        """
         self._check_no_nickname_conflict(anchor)
-        if self._get_root_install_state(anchor) == "installed":
+        if self._read_own_entry(anchor).keys() == {anchor.pin}:
             self._run_certutil("-D", "-n", anchor.name)
+        if self._find_trusted_nickname(anchor.pin):
+            self._run_certutil("-A", "-a", "-n", anchor.name, "-t", UNTRUSTED, stdin=anchor.pem)
 
     def _check_no_nickname_conflict(self, anchor: TrustAnchor) -> None:
         if self._get_root_install_state(anchor) == "foreign":
@@ -186,10 +201,31 @@ class NSSStore(msgspec.Struct, frozen=True):
             )
 
     def _get_root_install_state(self, anchor: TrustAnchor) -> State:
-        if anchor.name not in _parse_certutil_nicknames(self._run_certutil("-L")):
-            return "missing"
-        stored_pins = compute_pem_fingerprints(self._run_certutil("-L", "-a", "-n", anchor.name))
-        return "installed" if stored_pins == {anchor.pin} else "foreign"
+        if self._find_trusted_nickname(anchor.pin):
+            return "installed"
+        own = self._read_own_entry(anchor)
+        return "foreign" if own and anchor.pin not in own else "missing"
+
+    def _find_trusted_nickname(self, pin: str) -> str:
+        """Return a nickname that leads to this certificate if it is a trusted CA, or else ""."""
+        for nickname, ssl_flags in self._list_entries():
+            # certutil cannot look up every nickname that other programs create.
+            with contextlib.suppress(InternalError):
+                if "C" in ssl_flags and self._read_trust(nickname).get(pin):
+                    return nickname
+        return ""
+
+    def _list_entries(self) -> list[tuple[str, str]]:
+        """Return each certificate's nickname and its trust flags for TLS."""
+        return _LISTING_ROW.findall(self._run_certutil("-L"))
+
+    def _read_own_entry(self, anchor: TrustAnchor) -> dict[str, bool]:
+        return self._read_trust(anchor.name) if anchor.name in dict(self._list_entries()) else {}
+
+    def _read_trust(self, nickname: str) -> dict[str, bool]:
+        """Return, by pin, whether each certificate with this nickname's subject is a trusted CA."""
+        found = _FINGERPRINT_AND_SSL_FLAGS.findall(self._run_certutil("-L", "-n", nickname))
+        return {digits.replace(":", "").lower(): "Trusted CA" in flags for digits, flags in found}
 
     def _run_certutil(self, *args: str, stdin: str = "") -> str:
         verb, *rest = args
@@ -203,11 +239,6 @@ class NSSStore(msgspec.Struct, frozen=True):
                 hint="close the browser and try again; if the database has a primary "
                 "password, import the root in the browser's settings",
             ) from None
-
-
-def _parse_certutil_nicknames(listing: str) -> frozenset[str]:
-    """Parse the nicknames from `certutil -L` output. Ours never contain spaces."""
-    return frozenset(line.split()[0] for line in listing.splitlines() if line.split())
 
 
 def _find_nss_databases(dirs: UserHomeAndXDGPaths) -> Iterator[Path]:

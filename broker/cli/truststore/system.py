@@ -6,6 +6,7 @@ as ours only if it contains the pinned certificate; any other file is left uncha
 See update-ca-certificates(8) on Debian and Alpine, and update-ca-trust(8) on Fedora and Arch.
 """
 
+import os
 import shutil
 from pathlib import Path
 
@@ -135,12 +136,19 @@ class SystemStore(msgspec.Struct, frozen=True):
         state, path = self._get_root_install_state(anchor), self.get_root_certificate_path(anchor)
         detail, hint = _STATE_MESSAGES[state]
         if state == "stale" and not path.exists():
-            # Debian's tool keeps the old bundle if no certificates remain.
-            detail, hint = (
-                ("the file was removed but the bundle still contains the root"),
-                self.layout.force_rebuild,
-            )
+            detail, hint = self._explain_bundled_root(anchor)
         return Finding("system", str(path), state, detail, hint)
+
+    def _explain_bundled_root(self, anchor: TrustAnchor) -> tuple[str, str]:
+        """Return why the bundle has the root although our file does not exist, and what to do."""
+        rebuild = self.layout.force_rebuild
+        for file in sorted(self.get_root_certificate_path(anchor).parent.rglob("*")):
+            is_readable = os.access(file, os.R_OK) and file.is_file()
+            if is_readable and anchor.pin in compute_pem_fingerprints(_read_if_exists(file) or ""):
+                hint = f"to stop trusting the root, remove it from {file}, then run: {rebuild}"
+                return f"trusted through {file}, which was installed separately", hint
+        # Debian's tool keeps the old bundle if no certificates remain.
+        return "the file was removed but the bundle still contains the root", rebuild
 
     def list_anchors(self) -> list[TrustAnchor]:
         """Return the roots that certmesh has installed here."""

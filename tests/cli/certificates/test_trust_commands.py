@@ -1,7 +1,7 @@
 """`certmesh trust` against trust stores in a temporary directory, never the machine's own.
 
 The real `update-ca-certificates` is used where available, with redirected paths. `certutil` is a
-small fake that keeps its database in a directory.
+small fake that keeps its database in a directory, except in the tests of nicknames and trust flags.
 """
 
 import hashlib
@@ -10,6 +10,7 @@ import pwd
 import shutil
 import ssl
 import stat
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,13 +29,14 @@ from broker.runtime.paths import Paths
 from broker.wire.node import Membership
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.sample_views import membership
+from tests.support.services.third_party_programs import find_program_or_skip_test
 from tests.support.workers.tls_server_test_ca import TLSServerTestCA
 
 CERTUTIL = """#!/bin/sh
 # certutil VERB -d sql:DIR [-a] [-n NAME] [-t FLAGS]
 verb=$1; directory=${3#sql:}; shift 3
 while [ $# -gt 0 ]; do
-    case $1 in -n) name=$2; shift;; -t) flags=$2; shift;; esac
+    case $1 in -a) pem=yes;; -n) name=$2; shift;; -t) flags=$2; shift;; esac
     shift
 done
 test -e "$directory/locked" && { echo "certutil: database is locked" >&2; exit 255; }
@@ -43,7 +45,10 @@ case "$verb$name" in
         for file in "$directory"/*.held; do
             test -e "$file" && echo "$(basename "$file" .held)   C,,"
         done; exit 0;;
-    -L*) cat "$directory/$name.held";;
+    -L*) test "$pem" && exec cat "$directory/$name.held"
+        echo "Fingerprint (SHA-256):"
+        grep -v ^- "$directory/$name.held" | base64 -d | sha256sum | tr a-f A-F
+        echo "SSL Flags: Trusted CA";;
     -A*) cat > "$directory/$name.held"; echo "$flags" > "$directory/$name.flags";;
     -D*) rm "$directory/$name.held";;
 esac
@@ -502,3 +507,63 @@ def test_root_is_removed_without_the_ca_or_a_node(fake_trust_stores, home, certm
     assert (result.status, result.body["changed"]) == (Exit.OK, True)
     assert machine.pin not in machine.bundle_fingerprints
     assert not list(machine.root.rglob("*.held"))
+
+
+@pytest.fixture
+def certutil(fake_trust_stores, home):
+    """The real tool, on a new Firefox profile."""
+    tool = find_program_or_skip_test("certutil")
+    (home / "bin").mkdir()
+    (home / "bin/certutil").symlink_to(tool)
+
+    def run(*args, pem=""):
+        command = [tool, *args, "-d", f"sql:{fake_trust_stores.firefox}"]
+        return subprocess.check_output(command, input=pem, text=True)
+
+    fake_trust_stores.firefox.mkdir(parents=True)
+    run("-N", "--empty-password")
+    return run
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nickname", ["", "home root - certmesh", "CA: café"])
+@pytest.mark.parametrize("other_name", [(), ("company",)], ids=["same subject", "other subject"])
+@pytest.mark.parametrize("by_pin", [False, True])
+def test_uninstall_ends_trust_in_only_this_root_under_any_nickname(
+    fake_trust_stores, certutil, certmesh, nickname, other_name, by_pin
+):
+    options = ("--store", "nss", "--yes")
+    certutil("-A", "-a", "-n", "other", "-t", "C,C,", pem=TLSServerTestCA(*other_name).root_pem)
+    if nickname:
+        certutil("-A", "-a", "-n", nickname, "-t", ",,", pem=fake_trust_stores.lab.root_pem)
+    assert certmesh("trust", "status", *options).status == Exit.ATTENTION
+    assert certmesh("trust", "install", *options).status == Exit.OK
+    assert "C,," in certutil("-L").split()
+
+    pin = ("--pin", fake_trust_stores.pin) if by_pin else ()
+    assert certmesh("trust", "uninstall", *pin, *options).status == Exit.OK
+
+    listing = certutil("-L")
+    assert [word for word in listing.split() if word.startswith("C,")] == ["C,C,"]
+    assert nickname in listing
+
+
+@needs_tool
+def test_uninstall_with_unused_browser_succeeds_without_advice(fake_trust_stores, certmesh):
+    fake_trust_stores.add_public_root()
+    (fake_trust_stores.root / "usr/bin").mkdir()
+    (fake_trust_stores.root / "usr/bin/chromium").touch()
+    certmesh("trust", "install", "--yes")
+    result = certmesh("trust", "uninstall", "--yes", "--json")
+    assert (result.status, result.body["changed"]) == (Exit.OK, True)
+    assert [store["hint"] for store in result.body["stores"]] == ["", ""]
+
+
+@needs_tool
+def test_uninstall_names_the_users_own_copy_of_the_root(fake_trust_stores, certmesh):
+    fake_trust_stores.local.mkdir(parents=True)
+    (copy := fake_trust_stores.local / "mine.crt").write_text(fake_trust_stores.lab.root_pem)
+    certmesh("trust", "install", "--yes")
+    result = certmesh("trust", "uninstall", "--yes", "--json")
+    assert (result.status, copy.exists()) == (Exit.ATTENTION, True)
+    assert str(copy) in result.body["stores"][0]["hint"]

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import click
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 from typing_extensions import override
 
 from broker.cli.commands.certificates.trust_check import check
@@ -12,8 +12,9 @@ from broker.cli.commands.certificates.trust_page import page
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
-from broker.cli.truststore.base import Finding, Store
+from broker.cli.truststore.base import Finding, Store, UnavailableStore
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
+from broker.cli.truststore.nss import NSSStore
 from broker.display.formatting import group_digits
 from broker.errors import MeshError, NoMeshError, NotFoundError
 from broker.runtime.exit_codes import Exit
@@ -146,12 +147,21 @@ class _TrustStoreOperation:
         self.done = done
         self.act = act
 
+    def inspect(self, store: Store, anchor: TrustAnchor) -> Finding:
+        """Return the root's state in a store. An absent root needs no advice when uninstalling."""
+        finding = store.get_anchor_install_status(anchor)
+        if self.verb == "install":
+            return finding
+        if isinstance(store, UnavailableStore) and store.is_empty:
+            finding = replace(finding, state="none")
+        return replace(finding, hint="") if finding.state in self.done else finding
+
     def apply_to_store(self, store: Store, anchor: TrustAnchor) -> Finding:
         """Apply the operation to one store and return its new state.
 
         An error is returned in the finding so that the remaining stores are still processed.
         """
-        before = store.get_anchor_install_status(anchor)
+        before = self.inspect(store, anchor)
         if before.state in self.done or before.state == "unavailable":
             return before
         try:
@@ -159,7 +169,7 @@ class _TrustStoreOperation:
         except MeshError as error:
             detail = f"{before.detail}; {error.detail}" if before.detail else error.detail
             return Finding(before.store, before.place, before.state, detail, error.hint)
-        return store.get_anchor_install_status(anchor)
+        return self.inspect(store, anchor)
 
 
 def _run_trust_store_operation(
@@ -173,7 +183,7 @@ def _run_trust_store_operation(
 ) -> int:
     stores = find_trust_stores(names)
     pairs = [(anchor, store) for anchor in anchors for store in stores]
-    findings = [(anchor, store.get_anchor_install_status(anchor)) for anchor, store in pairs]
+    findings = [(anchor, operation.inspect(store, anchor)) for anchor, store in pairs]
     pending = [finding for _, finding in findings if finding.state not in operation.done]
     before = [finding.state for _, finding in findings]
     has_work = any(finding.state != "unavailable" for finding in pending)
@@ -220,6 +230,9 @@ def _find_anchors_to_remove(
         pin = parse_pin(pin)
         if found := tuple(anchor for anchor in installed if anchor.pin == pin):
             return found
+        for store in stores:
+            if isinstance(store, NSSStore) and (imported := store.find_anchor(pin)):
+                return (imported,)
         if not url:
             raise NotFoundError(
                 f"no installed root has the fingerprint {group_digits(pin)}",
