@@ -138,8 +138,8 @@ def _scan_node_files(paths: Paths, settings: Settings) -> Iterator[FileOwnerAndM
         *(target.secret_file for target in settings.notify.targets.values()),
     )
     for name in filter(None, secret_files):
-        path = Path(name)
-        if path.is_file() and paths.home not in path.parents:
+        path = paths.home / name  # a relative name, or a shared secret's, needs no further check
+        if paths.home not in path.parents and path.is_file():
             yield _read_file_owner_and_mode(path, paths, is_secret=True)
 
 

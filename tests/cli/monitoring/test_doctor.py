@@ -17,6 +17,7 @@ from broker.pki.crl import sign_crl
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.paths import Paths
+from broker.settings import shared
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
 from broker.wire.codec import decode_journal_record
@@ -102,6 +103,20 @@ def test_doctor_fix_restricts_world_readable_key(
     assert mended == [f"chmod 600 {key}"]
     assert key.stat().st_mode & 0o777 == 0o600
     assert run_doctor_and_get_findings(certmesh)["files"]["state"] == "ok"
+
+
+@pytest.mark.parametrize("secret", ["shared:notify.ntfy_token_file", "token", "{}/token"])
+def test_doctor_does_not_look_for_alert_secrets_in_the_working_directory(
+    stopped_node_paths, certmesh, tmp_path, monkeypatch, secret
+):
+    monkeypatch.chdir(tmp_path)
+    file = Path(secret.format(tmp_path))
+    file.touch()
+    file.chmod(0o644)
+    values = {"notify.ntfy": "https://127.0.0.1/ca", "notify.ntfy_token_file": str(file)}
+    (stopped_node_paths.data / shared.FILE_NAME).write_bytes(msgspec.json.encode({"ntfy": values}))
+    state = run_doctor_and_get_findings(certmesh)["files"]["state"]
+    assert state == ("fail" if file.is_absolute() else "ok")
 
 
 def test_doctor_fix_creates_missing_log_directory(

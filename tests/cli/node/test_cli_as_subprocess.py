@@ -360,3 +360,16 @@ def test_down_command_does_not_signal_supervisord_of_another_node(
         assert certmesh("down", "--json").body["stopped"] is False
         assert neighbor.poll() is None
         neighbor.kill()
+
+
+@pytest.mark.long
+def test_child_interpreter_starts_if_the_launcher_ignores_pythonhome() -> None:
+    script = (
+        "import subprocess, sys\n"
+        "from broker.cli.__main__ import main\n"
+        "try:\n    main()\n"
+        "finally:\n    subprocess.run([sys.executable, '-c', ''], check=True)\n"
+    )
+    command = [sys.executable, "-I", "-c", script, "--help"]
+    environment = {**os.environ, "PYTHONHOME": "/nonexistent"}
+    subprocess.run(command, env=environment, capture_output=True, check=True)
