@@ -20,6 +20,11 @@ from broker.deploy.units import ReloadError
 
 OUTPUT_BYTES_MAX, REASON_LENGTH_MAX = 1 << 20, 200
 STOP_MS, POLL_MS = 5_000, 50
+_MARIADB_SCRIPT = 'if systemctl -q is-active mariadb; then mariadb --skip-ssl -e "{}"; fi'
+_CORRECTED_SCRIPTS = {
+    _MARIADB_SCRIPT.format("FLUSH SSL"): _MARIADB_SCRIPT.format("FLUSH LOCAL SSL")
+}
+"""What to run instead of a harmful script that a preset of release 0.4.0 has recorded."""
 
 
 def run_recorded(destination: Destination) -> None:
@@ -32,9 +37,10 @@ def run_recorded(destination: Destination) -> None:
         "CERTMESH_CHAIN": f"{directory}/chain.pem",
         "CERTMESH_FULLCHAIN": f"{directory}/fullchain.pem",
     }
-    if problem := programs.find_problem(destination.command):
+    command = [_CORRECTED_SCRIPTS.get(word, word) for word in destination.command]
+    if problem := programs.find_problem(command):
         raise ReloadError(f"root did not run the command, because {problem}")
-    run(destination.command, destination.timeout_ms, variables)
+    run(command, destination.timeout_ms, variables)
 
 
 def has_systemd() -> bool:

@@ -5,6 +5,7 @@ import shlex
 import msgspec
 import pytest
 
+from broker.cli.commands.certificates import presets
 from broker.deploy import commands, helper, programs
 from broker.deploy.messages import Destination
 from broker.deploy.units import ReloadError
@@ -71,3 +72,26 @@ def test_script_is_found_behind_options_and_relative_paths(tmp_path, line):
     (tmp_path / "d.sh").touch()
     (tmp_path / "d.sh").chmod(0o666)
     assert "d.sh" in programs.find_problem(["/bin/sh", *shlex.split(line.format(tmp_path))])
+
+
+@pytest.mark.parametrize(
+    ("recorded", "statement"),
+    [
+        (presets.load("debian")["mariadb"].command.format(unit="mariadb"), "FLUSH LOCAL SSL"),
+        (
+            'if systemctl -q is-active mariadb; then mariadb --skip-ssl -e "FLUSH SSL"; fi',
+            "FLUSH LOCAL SSL",
+        ),
+        ('mariadb --skip-ssl -e "FLUSH SSL"', "FLUSH SSL"),
+    ],
+    ids=["preset", "preset of 0.4.0", "user's own"],
+)
+def test_mariadb_preset_stays_out_of_the_binary_log(
+    script, tmp_path, monkeypatch, recorded, statement
+):
+    script.write_text(f'#!/bin/sh\necho "$3" >{tmp_path}/statement\n')
+    script.with_name("mariadb").symlink_to(script)
+    script.with_name("systemctl").symlink_to("/bin/true")
+    monkeypatch.setattr(programs, "PATH", str(script.parent))
+    commands.run_recorded(Destination(command=("/bin/sh", "-c", recorded)))
+    assert (tmp_path / "statement").read_text().strip() == statement

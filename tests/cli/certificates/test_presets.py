@@ -217,3 +217,88 @@ def test_advice_keeps_the_default_site_of_a_port_in_use(instruct, program, site,
 def test_nginx_site_listens_where_the_other_sites_do(instruct, bound, site, sockets, expected):
     bound += map(ip_address, sockets)
     assert re.findall(r'"listen (\S+) ssl;"', instruct("nginx", site).advice) == expected
+
+
+@pytest.fixture
+def instruct_beside(tmp_path, bound, monkeypatch):
+    """Instructions for a server with Debian's layout, which is running if it has sites."""
+    monkeypatch.setattr(listeners, "has_ipv6_loopback", lambda: True)
+    (tmp_path / "main").write_text("include conf.d/*.conf;\ninclude sites-enabled/*;")
+
+    def build(program, sites, label="web"):
+        for name, text in sites.items():
+            (tmp_path / name).parent.mkdir(exist_ok=True)
+            (tmp_path / name).write_text(text)
+            bound.append(ip_address(0))
+        preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
+        config = ServiceCertificateConfig(label, place=f"/tls/{label}", probes=(preset.probe,))
+        return preset.build_instructions(config, [f"{label}.lan", f"*.{label}.lan"])
+
+    return build
+
+
+@pytest.mark.parametrize(
+    ("program", "directory"), [("nginx", "conf.d"), ("apache", "sites-enabled")]
+)
+@pytest.mark.parametrize("label", ["before", "old", "web"])
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_sample_displaces_only_an_unedited_placeholder(
+    instruct_beside, program, directory, label, is_edited
+):
+    site = instruct_beside(program, {}, "old").setup.split("'EOF'")[1].split("EOF")[0]
+    if is_edited:
+        site = site.replace("# Replace", "include app;\n#")
+    printed = instruct_beside(program, {f"{directory}/certmesh-old.conf": site}, label)
+    assert bool(printed.setup) == (label == "web" or not is_edited)
+    assert printed.settings
+
+
+@pytest.mark.parametrize(
+    ("file", "listen", "rest", "has_sample"),
+    [
+        ("sites-enabled/a", "443 ssl default_server", "server_name old.lan", True),
+        ("sites-enabled/a", "443 ssl default_server", "ssl_reject_handshake on", True),
+        ("sites-enabled/a", "443 ssl default_server", "server_name _; return 444", True),
+        ("sites-enabled/a", "443 ssl default_server", "server_name _", False),
+        ("sites-enabled/a", "443 ssl default_server", "server_name a; listen [::]:443 ssl", False),
+        ("sites-enabled/a", "443 quic default_server", "server_name a; listen 443 ssl", False),
+        ("sites-enabled/a", "443 ssl", "server_name old.lan", False),
+        ("conf.d/z.conf", "443 ssl", "server_name old.lan", False),
+        ("conf.d/a.conf", "443 ssl", "server_name old.lan", True),
+        ("conf.d/a.conf", "443 ssl", "server_name old.lan; listen [::]:443 ssl", True),
+        ("conf.d/a.conf", "443 ssl", "server_name web.lan", False),
+        ("conf.d/a.conf", "443 ssl", "server_name old.lan web.*", False),
+        ("conf.d/a.conf", "443 ssl", "server_name ~^w", False),
+        ("conf.d/a.conf", "443 ssl", "proxy_pass stream", False),
+        ("conf.d/a.conf", "443", "server_name old.lan", False),
+        ("conf.d/a.conf", "443 ssl proxy_protocol", "server_name old.lan", False),
+        ("conf.d/a.conf", "192.0.2.1:443 ssl", "server_name old.lan", False),
+        ("conf.d/a.conf", "[::]:443 ssl ipv6only=off", "server_name old.lan", False),
+    ],
+)
+def test_nginx_sample_joins_only_sites_that_keep_their_clients(
+    instruct_beside, file, listen, rest, has_sample
+):
+    setup = instruct_beside("nginx", {file: f"server {{ listen {listen}; {rest}; }}"}).setup
+    assert (bool(setup), "[::]" in setup) == (has_sample, has_sample and "[::]" in rest)
+
+
+@pytest.mark.parametrize(
+    ("change", "has_sample"),
+    [
+        (("", ""), True),
+        (("*", "_default_"), True),
+        (("*", "192.0.2.1"), False),
+        ((":443", ""), False),
+        (("ServerName old.lan", ""), False),
+        (("old.lan", "old.lan\nServerAlias *"), False),
+        (("SSLEngine on", ""), False),
+        (("mod_ssl.c", "mod_php.c"), False),
+    ],
+)
+def test_apache_sample_joins_only_sites_that_keep_their_clients(
+    instruct_beside, change, has_sample
+):
+    site = "<VirtualHost *:443>\nServerName old.lan\nSSLEngine on\n</VirtualHost>"
+    site = f"<IfModule mod_ssl.c>\n{site}\n</IfModule>".replace(*change)
+    assert bool(instruct_beside("apache", {"sites-enabled/000.conf": site}).setup) == has_sample

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from broker.cli.commands.certificates import server_config
+from broker.cli.commands.certificates import server_config, virtual_hosts
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.deploy import units
 from broker.deploy.service import ServiceCertificateConfig
@@ -29,7 +29,7 @@ _PLAIN_PATH = re.compile(r"[A-Za-z0-9/._@+-]+")
 
 
 class Instructions(NamedTuple):
-    """How to make a service use its certificate: either shell commands, or settings to edit in."""
+    """How to make a service use its certificate: shell commands, or settings to edit in."""
 
     advice: str
     setup: str = ""
@@ -60,6 +60,8 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     keep_default: str = ""
     config_dir: str = ""
     former_directory: str = ""
+    syntax: virtual_hosts.Syntax | None = None
+    sample_file: str = ""
 
     def fill_in(self, options: dict[str, Any]) -> None:
         """Set the options of `cert add` that were not given. A COMMAND replaces the reload."""
@@ -132,12 +134,17 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             steps = f"{self.keep_default} {self.where}" if self._may_have_site(port) else self.where
             advice = f"{conflict}. {steps.format(**values).strip()}"
             return Instructions(advice, settings=self.settings.format(**values))
+        settings = ""
+        if self.syntax and self._may_have_site(port):
+            settings = self.settings.format(**values)
+            if f"[::]:{port}" not in endpoints:
+                values["ipv6"] = ""  # the sample would get the other sites' IPv6 clients
         shell, setup = "a shell", self.setup.format(**values)
         if not shutil.which("sudo", path=TOOL_PATH):
             setup = re.sub(r"(?m)^sudo -iu (\S+)", r"runuser -u \1 --", setup)
             shell, setup = "a root shell", re.sub(r"(?m)^sudo ", "", setup)
         return Instructions(
-            f"Paste these lines into {shell}. {self.effect.format(**values)}", setup
+            f"Paste these lines into {shell}. {self.effect.format(**values)}", setup, settings
         )
 
     def _may_have_site(self, port: int) -> bool:
@@ -155,16 +162,38 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             files = server_config.read(Path(self.config_file))
         except OSError as error:
             return f"Its configuration could not be checked ({error})"
+        sample = Path(self.config_file).parent / self.sample_file.format(label=config.label)
+        placeholders = self._find_placeholders(files)
+        sites = virtual_hosts.list_listeners(self.syntax, files, port) if self.syntax else []
+        if sample in placeholders:  # the new sample replaces it
+            files = [file for file in files if file.path != sample]
         patterns = {
             "It already has a site for this name": server_config.build_name_pattern(names),
             "It already uses this directory": re.escape(f"{config.place}/"),
-            "It already has listener settings": self.conflict.replace("{port}", str(port)),
         }
         for finding, pattern in patterns.items():
             if location := server_config.locate(files, pattern):
                 return f"{finding}, in {location}"
         if own := [path for path, _ in files if path.stem == f"certmesh-{config.label}"]:
             return f"The file {own[0]} already exists"
+        if virtual_hosts.can_add(sample, sites, placeholders):
+            return ""
+        return self._find_port_conflict(files, port)
+
+    def _find_placeholders(self, files: Sequence[server_config.ConfigFile]) -> set[Path]:
+        """Return the files that hold a sample of this preset, which the user has not edited."""
+        if not self.sample_file:
+            return set()
+        template = re.sub("#.*", "", self.setup.split("<<'EOF'")[1].split("\nEOF")[0])
+        blanks = dict.fromkeys(("port", "name", "directory"), "WORD") | {"names": "LIST"}
+        forms = (template.format(ipv6=ipv6, **blanks) for ipv6 in ("", self.ipv6.format(**blanks)))
+        pattern = "|".join(r"\s+".join(map(re.escape, form.split())) for form in forms)
+        pattern = pattern.replace("WORD", _PLAIN_PATH.pattern).replace("LIST", r"[\w.* -]+")
+        return {path for path, text in files if re.fullmatch(pattern, text.strip())}
+
+    def _find_port_conflict(self, files: Sequence[server_config.ConfigFile], port: int) -> str:
+        if location := server_config.locate(files, self.conflict.replace("{port}", str(port))):
+            return f"It already has listener settings, in {location}"
         if listeners.list_addresses(port):
             return f"Port {port} is already in use"
         if self.default_port_only and port != parse_tls_probe_target(self.probe).port:
