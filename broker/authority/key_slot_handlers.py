@@ -2,8 +2,6 @@
 
 A change is authorized by one of the CA's passphrases, which is verified in a background thread.
 The recovery kit can authorize a new passphrase, which is how a lost one is replaced.
-Only one change runs at a time, and its result is applied only if the CA key directory has not
-changed in the meantime.
 
 Adding a slot writes the journal entry, the slot's file and the key directory, in that order, and
 then updates memory and replies. A crash leaves either no slot or a working one, and every existing
@@ -17,18 +15,17 @@ which must not be in the ledger. Instead, the ID of the request that added the n
 stored, so that a retry after a crash does not add a second one.
 """
 
-from collections.abc import Callable
 from functools import partial
 
 from msgspec.structs import replace
 
 from broker import errors
-from broker.authority import inactive_ca_keys, root_key, unlock
+from broker.authority import inactive_ca_keys, key_changes, recovery_kit, root_key, unlock
 from broker.authority.key_slot_secret_files import delete_slot_secret_file, write_slot_secret
 from broker.authority.state import AuthorityState, KeySlotChange, NewKeySlot
 from broker.authority.vault import StoredCA, install_ca_key_directory
 from broker.core.batch import Batch
-from broker.core.caller import DEFERRED, Caller, DeferredReply
+from broker.core.caller import Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.formatting import format_datetime
 from broker.pki import shared_root_key, slots, wrapping_keys
@@ -43,14 +40,12 @@ from broker.wire import key_slots
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, encode
 from broker.wire.events import CALockStateChanged, RosterSyncRequested
-from broker.wire.facts import AuthorityUnlockFailed, KeySlotAdded, KeySlotRemoved
+from broker.wire.facts import KeySlotAdded, KeySlotRemoved
 from broker.wire.ids import Service
 from broker.wire.messages import ReplyEnvelope
 
 LOCAL_ADDED = "slots.added"
 """Ledger key for the request ID and slot ID of the newest slot, written with its row."""
-
-SlotResultCallback = Callable[[Batch, KeySlotChange, object], None]
 
 
 @handler(by=Service.CONSOLE, decision=True)
@@ -67,7 +62,7 @@ def add_key_slot(
         PeerUnreachableError: The peer did not store its key share.
     """
     vault = unlock.get_stored_ca_or_raise(authority)
-    if (deferred := _defer_if_retry(authority, caller, request.operator)) is not None:
+    if (deferred := key_changes.defer_if_retry(authority, caller, request.operator)) is not None:
         return deferred
     if (existing := _find_already_added(authority, vault, caller)) is not None:
         return key_slots.KeySlotChangeReply(
@@ -84,7 +79,7 @@ def add_key_slot(
         job = partial(_generate_with_kit, vault.sealed, request, copies, next_copies, sealer, cost)
     else:
         job = partial(_generate_key_slot, vault.sealed, request, peer, sealer, cost)
-    return _start_in_background(
+    return key_changes.start(
         authority,
         caller,
         request.operator,
@@ -105,7 +100,7 @@ def handle_remove_key_slot(
         BadPassphraseError: The passphrase does not unlock any of the remaining slots.
     """
     vault = unlock.get_stored_ca_or_raise(authority)
-    if (deferred := _defer_if_retry(authority, caller, request.operator)) is not None:
+    if (deferred := key_changes.defer_if_retry(authority, caller, request.operator)) is not None:
         return deferred
     slot = vault.sealed.find_slot(request.slot_id)
     if slot is None:
@@ -114,7 +109,7 @@ def handle_remove_key_slot(
         )
     inactive_ca_keys.require_slot_unused(authority.paths.authority, slot.slot_id)
     job = partial(slots.remove_slot, vault.sealed, request.passphrase, request.slot_id)
-    return _start_in_background(
+    return key_changes.start(
         authority, caller, request.operator, job, partial(_apply_slot_removal, authority, slot)
     )
 
@@ -127,7 +122,7 @@ def journal_and_install(
     rollback_error = errors.StorageError(
         "the ledger write failed; no slot was added", hint="free up disk space"
     )
-    batch.on_rollback.append(partial(abort_change, authority, change, rollback_error))
+    batch.on_rollback.append(partial(key_changes.abort, authority, change, rollback_error))
     if authority.node.is_active_primary:
         batch.append(KeySlotAdded(authority.node.host, slot.slot_id, slot.kind), change.operator)
     batch.set_node_local_value(LOCAL_ADDED, change.caller.request_id + slot.slot_id.encode())
@@ -140,43 +135,6 @@ def journal_and_install(
 
     batch.after_commit.append(install_slot_and_reply)
     batch.publish(CALockStateChanged(authority.keys.state))
-
-
-def abort_change(authority: AuthorityState, change: KeySlotChange, error: errors.MeshError) -> None:
-    """End a key slot change and reply to its caller with `error`."""
-    if authority.keys.change is change:
-        authority.keys.change = None
-    authority.core.resolve_deferred_reply(change.caller.request_id, convert_error_to_reply(error))
-
-
-def get_pending_key_slot_change(authority: AuthorityState, now_ms: int) -> KeySlotChange | None:
-    """Return the key slot change in progress, discarding it if its request has timed out."""
-    change = authority.keys.change
-    if change is not None and now_ms >= change.until_ms:
-        # Its background job may still be running; the result will be discarded.
-        change = authority.keys.change = None
-    return change
-
-
-def _defer_if_retry(
-    authority: AuthorityState, caller: Caller, operator: str
-) -> DeferredReply | None:
-    """Return DEFERRED if this request is a retry of the change in progress, otherwise None.
-
-    Raises:
-        BusyError: A different change is in progress.
-    """
-    change = get_pending_key_slot_change(authority, caller.now_ms)
-    if change is None:
-        authority.core.limiter.raise_if_local_auth_locked_out(
-            unlock.make_passphrase_rate_limit_key(operator), caller.now_ms
-        )
-        return None
-    if change.caller.request_id == caller.request_id:
-        change.until_ms = caller.now_ms + caller.ttl_ms
-        authority.core.defer_reply(caller, change.until_ms)
-        return DEFERRED
-    raise errors.BusyError("another slot change is in progress", retry_after_ms=1000)
 
 
 def _find_already_added(
@@ -194,62 +152,6 @@ def _find_already_added(
     return slot if slot is not None and slot.kind == "passphrase" else None
 
 
-def _start_in_background(
-    authority: AuthorityState,
-    caller: Caller,
-    operator: str,
-    job: Callable[[], object],
-    on_result: SlotResultCallback,
-) -> DeferredReply:
-    until_ms = caller.now_ms + caller.ttl_ms
-    change = KeySlotChange(caller, operator, unlock.get_stored_ca_or_raise(authority), until_ms)
-
-    def on_done(batch: Batch, outcome: object) -> None:
-        if authority.keys.change is not change:
-            return  # the change timed out; discard the result
-        rollback_error = errors.StorageError(
-            "the ledger write failed; no slot was changed", hint="free up disk space"
-        )
-        batch.on_rollback.append(partial(abort_change, authority, change, rollback_error))
-        error = _get_outcome_error(authority, batch, change, outcome)
-        if error is None:
-            on_result(batch, change, outcome)
-        else:
-            _fail_slot_change_after_batch(authority, batch, change, error)
-
-    if not authority.core.background.submit(job, on_done):
-        raise errors.BusyError("too many passphrase checks are in progress", retry_after_ms=1000)
-    authority.keys.change = change
-    authority.core.defer_reply(caller, until_ms)
-    return DEFERRED
-
-
-def _get_outcome_error(
-    authority: AuthorityState, batch: Batch, change: KeySlotChange, outcome: object
-) -> errors.MeshError | None:
-    """Return the error that ends a key slot change, if any.
-
-    A wrong passphrase is recorded and throttled.
-    """
-    if isinstance(outcome, errors.BadPassphraseError):
-        authority.core.limiter.record_local_auth_failure(
-            unlock.make_passphrase_rate_limit_key(change.operator), change.caller.now_ms
-        )
-        log(
-            EventName.CA_UNLOCK_FAILED,
-            operator=change.operator,
-            detail="wrong passphrase for a slot change",
-        )
-        if authority.node.is_active_primary:
-            batch.append(AuthorityUnlockFailed("passphrase"), change.operator)
-    if isinstance(outcome, errors.MeshError):
-        return outcome
-    if not isinstance(outcome, NewKeySlot | SealedKeys):
-        log(EventName.CA_UNLOCK_FAILED, detail=f"key derivation failed: {type(outcome).__name__}")
-        return errors.InternalError("key derivation failed", hint="see log/broker.log")
-    return _build_ca_files_changed_error() if authority.keys.vault is not change.vault else None
-
-
 def _check_slot_kind_allowed(
     authority: AuthorityState, sealed: SealedKeys, request: key_slots.AddKeySlot
 ) -> tuple[str, str]:
@@ -264,9 +166,8 @@ def _check_slot_kind_allowed(
         )
     if kind == "recovery":
         raise errors.ConflictError(
-            "cannot add a recovery slot: the recovery kit is generated once, when the mesh "
-            "is created",
-            hint="keep the printed recovery kit and create a backup: certmesh backup create",
+            "a recovery slot needs a new recovery kit, which this request does not create",
+            hint="certmesh ca slot add recovery",
         )
     if (
         kind in key_slots.UNATTENDED_SLOT_KINDS
@@ -389,7 +290,7 @@ def _install_key_slot(
     slot, vault = new_slot.slot, change.vault
     try:
         if authority.keys.vault is not vault:
-            raise _build_ca_files_changed_error()
+            raise key_changes.build_files_changed_error()
         path = write_slot_secret(authority.paths, slot, new_slot.secret)
         _replace_sealed_keys(authority, vault, new_slot.sealed)
         if new_slot.next_ca is not None:
@@ -429,9 +330,11 @@ def _apply_slot_removal(
         inactive_ca_keys.remove_slot_from_inactive_cas(authority.paths.authority, slot.slot_id)
         _replace_sealed_keys(authority, change.vault, outcome)
     except errors.MeshError as failure:
-        _fail_slot_change_after_batch(authority, batch, change, failure)
+        key_changes.fail_after_batch(authority, batch, change, failure)
         return
     delete_slot_secret_file(authority.paths, slot, outcome)
+    if slot.kind == "recovery":
+        recovery_kit.record_slot_removal(batch, slot)
     log(EventName.CA_SLOT_REMOVED, slot=slot.slot_id, kind=slot.kind, operator=change.operator)
     if authority.node.is_active_primary:
         batch.append(KeySlotRemoved(authority.node.host, slot.slot_id, slot.kind), change.operator)
@@ -440,16 +343,16 @@ def _apply_slot_removal(
     )
     request_id = change.caller.request_id
     batch.store_reply(request_id, encode(ReplyEnvelope(request_id, answer))[1])
-
-    def send_reply() -> None:
-        authority.keys.change = None
-        authority.core.resolve_deferred_reply(change.caller.request_id, answer)
-
-    batch.after_commit.append(send_reply)
+    key_changes.finish(authority, batch, change, answer)
     batch.publish(CALockStateChanged(authority.keys.state))
 
 
 def _format_slot_removed_notice(authority: AuthorityState, slot: KeySlot) -> str:
+    if slot.kind == "recovery":
+        return (
+            f"backups of {authority.node.host} fail until you make a new recovery kit: "
+            "certmesh ca slot add recovery"
+        )
     if slot.kind == "peer":
         return (
             f"{unlock.get_key_share_peer_hostname(authority, slot)} still "
@@ -477,17 +380,3 @@ def _replace_sealed_keys(authority: AuthorityState, vault: StoredCA, sealed: Sea
         authority.paths.authority, vault.root, vault.issuing, sealed, replace=True
     )
     authority.keys.vault = StoredCA(vault.root, vault.issuing, sealed)
-
-
-def _fail_slot_change_after_batch(
-    authority: AuthorityState, batch: Batch, change: KeySlotChange, error: errors.MeshError
-) -> None:
-    """Fail a key slot change when the batch ends, whether it commits or rolls back."""
-    batch.after_commit.append(partial(abort_change, authority, change, error))
-    batch.on_rollback.append(partial(abort_change, authority, change, error))
-
-
-def _build_ca_files_changed_error() -> errors.ConflictError:
-    return errors.ConflictError(
-        "the CA files changed during the slot change", hint="check the current slots and try again"
-    )

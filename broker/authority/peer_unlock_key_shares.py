@@ -15,7 +15,7 @@ from msgspec import Meta
 from typing_extensions import override
 
 from broker import errors
-from broker.authority import key_slot_handlers
+from broker.authority import key_changes, key_slot_handlers
 from broker.authority.key_slot_secret_files import read_slot_secret
 from broker.authority.state import AuthorityState, KeySlotChange
 from broker.authority.unlock import activate_unlocked_keys, get_key_share_peer_hostname
@@ -80,7 +80,7 @@ def plan_key_share_transfer(
 
     Shares are fetched only after a boot: a CA that was locked on purpose stays locked.
     """
-    change = key_slot_handlers.get_pending_key_slot_change(authority, caller.now_ms)
+    change = key_changes.get_pending(authority, caller.now_ms)
     if change is not None and change.new_slot is not None and change.new_slot.peer_share:
         slot = change.new_slot.slot
         endpoint = _find_holder_endpoint(authority, slot)
@@ -88,7 +88,7 @@ def plan_key_share_transfer(
             return key_slots.KeyShareTransferPlan(
                 "give", slot.slot_id, endpoint, change.new_slot.peer_share
             )
-        key_slot_handlers.abort_change(
+        key_changes.abort(
             authority, change, errors.NotFoundError(f"{slot.peer} is no longer an active host")
         )
     keys = authority.keys
@@ -118,7 +118,7 @@ def handle_key_share_transfer_result(
     request: key_slots.ReportKeyShareTransfer,
 ) -> Ack:
     """Handle the result of a share transfer: complete the new slot, or unlock the CA."""
-    change = key_slot_handlers.get_pending_key_slot_change(authority, caller.now_ms)
+    change = key_changes.get_pending(authority, caller.now_ms)
     if _is_pending_share_delivery(authority, change, request):
         assert change is not None
         _handle_delivery_result(authority, batch, change, request)
@@ -245,7 +245,7 @@ def _handle_delivery_result(
 ) -> None:
     if request.problem:
         detail = f"cannot store the key share on {request.host}: {request.problem}"
-        key_slot_handlers.abort_change(
+        key_changes.abort(
             authority,
             change,
             errors.PeerUnreachableError(detail, hint="no slot was added; try again"),

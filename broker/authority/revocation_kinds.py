@@ -23,7 +23,7 @@ from broker.node.logic.revocations import (
     parse_revocation_key_expiry,
 )
 from broker.units import UnixSeconds
-from broker.wire import facts
+from broker.wire import facts, recovery_kit
 from broker.wire.facts_revocation import KEY_COMPROMISE_REASON
 from broker.wire.ssh_formats import format_fingerprint
 from broker.wire.ssh_trust import SSHUsage
@@ -187,6 +187,10 @@ def _plan_for_person(ledger: Ledger, identifier: str, reason: str) -> Reapplicat
     return Reapplication(facts.PersonBlocked(*parsed, reason), f"the sign-in of {parsed[0]}")
 
 
+def _plan_for_kit(_ledger: Ledger, _recovery_key: str, _reason: str) -> None:
+    """Only an operator may choose the next kit. See `broker.authority.recovery_kit`."""
+
+
 KINDS: Mapping[str, RevocationKind] = {
     MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_for_member),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_for_guest),
@@ -197,6 +201,7 @@ KINDS: Mapping[str, RevocationKind] = {
     "key": RevocationKind(Ledger.list_compromised_key_hashes, _plan_reapplying_key_compromise),
     "token": RevocationKind(Ledger.list_revoked_token_ids, _plan_for_token),
     "invite": RevocationKind(Ledger.list_revoked_invite_ids, _plan_for_invite),
+    recovery_kit.REVOCATION_KIND: RevocationKind(Ledger.list_replaced_kits, _plan_for_kit),
     "person": RevocationKind(ssh_trust.list_block_ids, _plan_for_person),
     "ssh-user-label": RevocationKind(ssh_trust.list_revoked_label_ids, _plan_for_ssh_label),
     **{

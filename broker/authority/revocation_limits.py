@@ -53,6 +53,7 @@ _RECOVERY_EVENTS = {
     "key": ("certificate.revoked", "guest.revoked", "member.revoked"),
     "token": ("token.revoked", "dashboard.withdrawn"),
     "invite": ("invite.revoked",),
+    "kit": ("ca.kit_replaced",),
 }
 """For each list that only a recovery needs, the journal events that can add to it."""
 NOUNS = {
@@ -71,6 +72,7 @@ NOUNS = {
     "token": "API tokens",
     "person": "sign-ins of people",
     "invite": "reusable invites",
+    "kit": "recovery kits",
 }
 """By list name, what it revokes."""
 

@@ -11,6 +11,7 @@ from broker.authority import (
     enrollment_secret,
     inactive_ca_keys,
     machine_key,
+    recovery_kit,
     rollover_readiness,
     root_key,
     ssh_rollover,
@@ -104,6 +105,7 @@ def start_rollover(
         request.kit,
         has_path_limit,
         request.without_kit,
+        shares_root_key=bool(authority.ledger.list_shared_root_keys(mesh.pin)),
     )
 
     def create_ca() -> NextCAResult:
@@ -258,6 +260,7 @@ def _require_rollover_can_start(
     authority.node.require_no_other_primary_possible(now_ms)
     phases.get_next_rollover_phase(_get_rollover_phase(authority), phases.RolloverStep.START)
     phases.check_rollover_can_start(machine_key.find_unverified_standbys(authority, now))
+    recovery_kit.require_unrevoked(authority.node, mesh)
     return mesh
 
 

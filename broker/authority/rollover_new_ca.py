@@ -15,7 +15,14 @@ from broker.authority.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.authority.key_slot_secret_files import read_local_key_slot_secrets
 from broker.authority.vault import StoredCA
 from broker.errors import BadPassphraseError, ConflictError, NotFoundError
-from broker.pki import authority, cross_sign, seal_format, shared_root_key, wrapping_keys
+from broker.pki import (
+    authority,
+    cross_sign,
+    recovery_slots,
+    seal_format,
+    shared_root_key,
+    wrapping_keys,
+)
 from broker.pki.chain import is_newer_certificate
 from broker.pki.seal import PlaintextCAKeyMaterial, unlock_ca_keys_with_passphrase
 from broker.runtime.paths import Paths
@@ -34,11 +41,12 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
         kit: The public recovery key in hex; empty if the mesh has none.
         kdf: The KDF cost that protects the new root key.
         now: Wall-clock time.
-        old_root_key: The current root key. The new one is shared if this one is.
+        old_root_key: The current root key.
         kit_text: The recovery kit, if the operator gave it to open `old_root_key`.
         keeps_name: Whether the new root must reuse the current root's subject; see
             `broker.pki.external_root`.
         without_kit: Whether to proceed if the passphrase does not open this node's own root key.
+        shares_root_key: Whether every key holder gets the new root key.
     """
 
     vault: StoredCA
@@ -51,6 +59,7 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
     kit_text: str = ""
     keeps_name: bool = False
     without_kit: bool = False
+    shares_root_key: bool = False
 
 
 class NextCAResult(msgspec.Struct, frozen=True):
@@ -133,7 +142,7 @@ def create_next_ca(
         else b""
     )
     shared = b""
-    if params.old_root_key.shared and sealed.list_key_slots_of_kinds("recovery"):
+    if params.shares_root_key and sealed.list_key_slots_of_kinds("recovery"):
         shared = shared_root_key.encrypt(created.root, created.root_key, params.kit, key, sealer)
     return NextCAResult(
         RolloverStarted(
@@ -181,14 +190,9 @@ def _add_root_key_to_sealed_keys(
     root = sealer.encrypt_root_key_with_passphrase(
         created.root_key, params.passphrase, params.kdf, slot_id
     )
-    copies: tuple[seal_format.EncryptedRootKey, ...] = ()
+    sealed = sealed.with_root_key_copies((root,))
     for slot in sealed.list_key_slots_of_kinds("recovery") if params.kit else ():
-        blob = wrapping_keys.encrypt_blob_to_recovery_key(
-            sealer, params.kit, seal_format.RECOVERY_ROOT_PURPOSE, created.root_key
+        sealed = recovery_slots.add_root_key(
+            sealed, created.root_key, params.kit, slot.slot_id, sealer
         )
-        copies = (
-            seal_format.EncryptedRootKey(
-                sealer.entropy(seal_format.SALT_BYTES), 0, 0, 0, blob, slot.slot_id
-            ),
-        )
-    return msgspec.structs.replace(sealed, root=root, more_roots=copies)
+    return sealed

@@ -3,12 +3,8 @@
 The node that created the CA has it in its CA key directory, where a passphrase or the recovery kit
 opens it. If it is shared, every key holder also has a copy in the journal that only the kit opens.
 
-A passphrase can be guessed offline, so a node that follows another primary erases its passphrase
-copies of every shared root key. It keeps its own copy for the kit, so that a journal row that is
-wrong, or is later lost, cannot cost the key.
+A change of role erases neither. Only an operator does; see `broker.authority.root_key_access`.
 """
-
-from pathlib import Path
 
 import msgspec
 
@@ -17,20 +13,15 @@ from broker.authority.state import AuthorityState
 from broker.authority.vault import (
     StoredCA,
     find_sealed_root_key,
-    list_sibling_directories,
-    load_ca_key_directory,
-    overwrite_sealed_keys,
 )
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display import root_key as text
 from broker.node import standby_levels
-from broker.pki import seal, shared_root_key, slots
+from broker.pki import seal, shared_root_key
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.recovery_kit import parse_recovery_secret
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
 from broker.wire import facts
 from broker.wire.base import Ack
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
@@ -75,7 +66,7 @@ def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool)
     if host == here or (opens_with_kit and has_kit):
         return copies
     if opens_with_kit:
-        elsewhere = f", or with the passphrase on {host}" if host else ""
+        elsewhere = f", or with the passphrase on {host}" if host else f"; {text.ADD_PASSPHRASE}"
         raise errors.NotFoundError(
             f"on {here}, only the recovery kit opens the root key",
             hint=f"repeat the command with --kit-file PATH{elsewhere}",
@@ -100,23 +91,42 @@ def get_sharing(authority: AuthorityState) -> RootKeySharing:
     return "declined" if authority.ledger.is_root_key_declined() else "undecided"
 
 
+def opens_with_passphrase(authority: AuthorityState) -> bool:
+    vault = authority.keys.vault
+    local = None if vault is None else find_sealed_root_key(authority.paths.authority, vault)
+    return local is not None and local.has_passphrase_root_key
+
+
 def find_host(authority: AuthorityState) -> str:
-    """Return the key holder on which the passphrase opens the root key, or "" if none is known.
+    """Return a key holder on which the passphrase opens the root key, or "" if none is known."""
+    if opens_with_passphrase(authority):
+        return authority.node.host
+    reports = {
+        probe.host: probe.claim.has_root_key
+        for probe in authority.node.mesh_view.probe_results
+        if probe.claim is not None and probe.claim.has_root_key is not None
+    }
+    for host, has_root_key in reports.items():
+        if has_root_key:
+            return host
+    founder = _find_founder(authority)
+    return "" if founder in reports else founder
+
+
+def _find_founder(authority: AuthorityState) -> str:
+    """Return the other key holder that created the root key, if the journal implies that it has it.
 
     Key holders cannot be renamed, but a new machine can take a lost one's name. It has the key only
     if it was restored from a backup of a machine that had it.
     """
-    node, vault, mesh = authority.node, authority.keys.vault, authority.node.get_mesh_row()
-    local = None if vault is None else find_sealed_root_key(authority.paths.authority, vault)
-    if local is not None and local.has_passphrase_root_key:
-        return node.host
+    node, mesh = authority.node, authority.node.get_mesh_row()
     if mesh is None:
         return ""
     ledger = authority.ledger
     rollover = ledger.find_rollover_by_new_root_pin(mesh.pin)
     created = ledger.get_history_record(1 if rollover is None else rollover.sequence).stamp
     if created.term != ledger.term and ledger.get_shared_root_key(mesh.pin):
-        return ""  # the founder may have been a standby since
+        return ""  # under 0.4.0, a founder erases its copy when it becomes a standby
     founder = ledger.member_by_host(created.node)
     if founder is None or founder.role == "member" or founder.host == node.host:
         return ""
@@ -143,45 +153,11 @@ def format_reminder(authority: AuthorityState) -> str:
     return text.format_reminder(host, sharing)
 
 
-def follows_another_primary(authority: AuthorityState) -> bool:
+def _follows_another_primary(authority: AuthorityState) -> bool:
     """The role alone does not tell: a restored or locked primary gives it up for a while."""
     node = authority.node
     leader = None if node.election is None else node.election.leader
     return node.role != "primary" and leader is not None and leader.host != node.host
-
-
-def erase_passphrase_copies(authority: AuthorityState) -> None:
-    """Unless this node leads, leave it only those copies of shared root keys that need the kit.
-
-    Raises:
-        StorageError: A write failed; it is safe to retry.
-    """
-    if not follows_another_primary(authority):
-        return
-    keys, directory = authority.keys, authority.paths.authority
-    if keys.vault is not None:
-        keys.vault = _erase_from(authority, directory, keys.vault)
-    for sibling in list_sibling_directories(directory):
-        try:
-            stored = load_ca_key_directory(sibling)
-        except errors.LedgerDamagedError:
-            continue  # it may be all that is left of a root key that was never shared
-        if stored is not None:
-            _erase_from(authority, sibling, stored)
-
-
-def _erase_from(authority: AuthorityState, directory: Path, stored: StoredCA) -> StoredCA:
-    sealed, pin = stored.sealed, compute_sha256_fingerprint(stored.root)
-    if not (
-        sealed.has_passphrase_root_key
-        and sealed.list_key_slots_of_kinds("recovery")
-        and authority.ledger.get_shared_root_key(pin)
-    ):
-        return stored
-    sealed = slots.remove_passphrase_root_keys(sealed)
-    overwrite_sealed_keys(directory, sealed)
-    log(EventName.CA_ROOT_KEY_RESTRICTED, pin=pin, detail="only the recovery kit opens it now")
-    return StoredCA(stored.root, stored.issuing, sealed)
 
 
 def is_spare_copy(authority: AuthorityState, vault: StoredCA | None) -> bool:
@@ -199,7 +175,8 @@ def find_copies_for_new_passphrase(authority: AuthorityState, vault: StoredCA) -
     if copies.local is None:
         return None
     if copies.shared:
-        return None if follows_another_primary(authority) else copies
+        is_kit_only = not copies.local.has_passphrase_root_key
+        return None if is_kit_only and _follows_another_primary(authority) else copies
     return copies if copies.local.has_kit_root_key else None
 
 

@@ -130,6 +130,7 @@ class TrustSyncState(msgspec.Struct):
 
     Attributes:
         synced_inputs: The ledger head, bundle, role and vault at the last synchronization.
+        synced_kit: The recovery kit, vault and lock state when the slots last matched the kit.
         retry_at_ms: When to retry a failed synchronization; 0 if none failed.
         last_error: The last error logged, so that it is not repeated.
         target_pins: The roots that the node's next certificate must come with.
@@ -144,6 +145,7 @@ class TrustSyncState(msgspec.Struct):
     """
 
     synced_inputs: tuple[object, ...] = ()
+    synced_kit: tuple[object, ...] = ()
     retry_at_ms: int = 0
     last_error: str = ""
     target_pins: tuple[str, ...] = ()

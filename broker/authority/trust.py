@@ -13,7 +13,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from broker.authority import logic, rollover_keys, root_key, unlock
+from broker.authority import logic, recovery_kit, rollover_keys, unlock
 from broker.authority.inactive_ca_keys import activate_stored_ca, delete_inactive_ca_and_keys
 from broker.authority.state import AuthorityState
 from broker.authority.vault import StoredCA, install_ca_key_directory
@@ -102,7 +102,7 @@ def sync_trusted_roots_and_ca(authority: AuthorityState, now_ms: Millis) -> bool
         _adopt_issuing_cert_from_bundle,
         _sync_membership_trusted_roots,
         _destroy_obsolete_cas,
-        root_key.erase_passphrase_copies,
+        recovery_kit.sync_slots,
     ):
         _run_trust_sync_step(authority, step, now_ms)
     state.synced_inputs = _get_trusted_roots_cache_key(authority)
@@ -111,10 +111,9 @@ def sync_trusted_roots_and_ca(authority: AuthorityState, now_ms: Millis) -> bool
 
 def _get_trusted_roots_cache_key(authority: AuthorityState) -> tuple[object, ...]:
     """Return the values whose change means that the trusted roots must be synchronized."""
-    keys, bundle = id(authority.keys.vault), authority.node.mesh_view.bundle_bytes
-    follows = root_key.follows_another_primary(authority)
-    head, node = authority.ledger.committed_head.hash, authority.node
-    return (head, bundle, node.role, node.is_cut_off, follows, keys)
+    node, keys = authority.node, authority.keys
+    sources = (authority.ledger.committed_head.hash, node.mesh_view.bundle_bytes)
+    return (*sources, node.role, node.is_cut_off, id(keys.vault), keys.state, keys.change is None)
 
 
 def sync_trusted_roots_and_notify_workers(

@@ -48,6 +48,7 @@ from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnloc
 from broker.wire.ids import Count, Service, Text
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS, SlotKind, UnlockWithTOTP
 from broker.wire.problems import Problem, ProblemCode, list_texts
+from broker.wire.recovery_kit import format_kit_id
 
 
 def load_unlocked_keys(
@@ -279,6 +280,7 @@ def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
         ),
         root_key=root_key.find_host(authority),
         root_key_sharing=root_key.get_sharing(authority),
+        kit_id=format_kit_id(mesh.recovery_key),
         outside_root=outside_root,
         outside_until=outside_until,
         critical_constraints=has_critical_name_constraints(parse_der_certificate(vault.issuing)),

@@ -177,15 +177,24 @@ def find_sealed_root_key(directory: Path, vault: StoredCA) -> SealedKeys | None:
     return preserved.sealed if preserved is not None and has_root_key else None
 
 
-def list_sibling_directories(directory: Path) -> list[Path]:
-    """Return the inactive and kept vaults, and those that an interrupted change left behind."""
-    return sorted(path.parent for path in directory.parent.glob(f"{directory.name}.*/{KEYS_FILE}"))
+def iter_siblings(directory: Path, mesh_id: str) -> Iterator[tuple[Path, StoredCA]]:
+    """Yield a mesh's inactive and kept vaults, and those that an interrupted change left."""
+    for path in sorted(directory.parent.glob(f"{directory.name}.*/{KEYS_FILE}")):
+        try:
+            stored = load_ca_key_directory(path.parent)
+        except errors.LedgerDamagedError:
+            continue  # it may be all that is left of a root key that was never shared
+        if stored is not None and stored.sealed.mesh_id == mesh_id:
+            yield path.parent, stored
 
 
-def overwrite_sealed_keys(directory: Path, sealed: SealedKeys) -> None:
+def update(directory: Path, stored: StoredCA, sealed: SealedKeys) -> StoredCA:
     """Replace a vault's keys atomically, without carrying over any copy of the root key."""
+    if sealed == stored.sealed:
+        return stored
     with _convert_os_errors_to_storage_errors(directory):
         write_atomic(_locate_ca_key_directory(directory) / KEYS_FILE, _encode_sealed_keys(sealed))
+    return StoredCA(stored.root, stored.issuing, sealed)
 
 
 def write_key_slot_secret(path: Path, secret: bytes) -> None:

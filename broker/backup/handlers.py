@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from broker import errors
+from broker.authority import recovery_kit
 from broker.authority.trust import verify_trust_bundle_from_peer
 from broker.backup import schedule
 from broker.backup.state import BackupState
@@ -25,7 +26,7 @@ def take_backup(
 
     Raises:
         NotFoundError: This node has no CA key.
-        ConflictError: The mesh has no recovery kit.
+        ConflictError: No recovery kit could restore the backup.
         MalformedMessageError: The path is not absolute.
         BusyError: A backup is already in progress.
     """
@@ -72,10 +73,11 @@ def list_backups(
         backups.node.membership,
     )
     mesh_identity = (membership.mesh_id, membership.pin) if membership is not None else ("", "")
+    kit_id = schedule.get_kit_id(backups)
 
     def on_done(_batch: Batch, outcome: object) -> None:
         if isinstance(outcome, tuple):
-            reply = wire.BackupListView(outcome, str(directory), every_s, next_at)
+            reply = wire.BackupListView(outcome, str(directory), every_s, next_at, kit_id)
             core.resolve_deferred_reply(caller.request_id, reply)
             return
         error = (
@@ -161,9 +163,4 @@ def _check_can_back_up(backups: BackupState) -> None:
             f"{backups.node.host} has no CA key, so there is nothing to back up",
             hint="run this on the primary or on a standby",
         )
-    mesh = backups.node.require_key_holder_role()
-    if not mesh.recovery_key:
-        raise errors.ConflictError(
-            "this mesh was created without a recovery kit, which is required to decrypt a backup",
-            hint="stop the node and copy its home directory instead",
-        )
+    recovery_kit.require_usable(backups.authority, backups.node.require_key_holder_role())

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from broker import errors
+from broker.authority import recovery_kit
 from broker.backup import file
 from broker.backup.state import BackupState
 from broker.clock import boottime_ms
@@ -31,7 +32,8 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupCreated
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Hex, Text
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import HealthProblem, Problem, ProblemCode
+from broker.wire.recovery_kit import format_kit_id
 
 SUFFIX = ".cmbackup"
 HOST_IN_NAME_MAX = 100
@@ -51,11 +53,12 @@ class LastScheduledBackup(Body, frozen=True):
     """The newest backup in the configured directory, which determines when the next is due.
 
     `trusted` holds the root fingerprints of the CAs that were trusted when the backup started. It
-    is empty if an older version wrote the record.
+    is empty if an older version wrote the record, and so is `kit_id`.
     """
 
     at: UnixSeconds
     trusted: tuple[Hex, ...] = ()
+    kit_id: Text = ""
 
 
 class LastBackup(Body, frozen=True):
@@ -70,11 +73,12 @@ class LastBackup(Body, frozen=True):
     digest: Text
     trusted: tuple[Hex, ...] = ()
     scheduled: LastScheduledBackup | None = None
+    kit_id: Text = ""
 
     @property
     def last_scheduled_backup(self) -> LastScheduledBackup:
         """The newest backup in the configured directory."""
-        return self.scheduled or LastScheduledBackup(self.at, self.trusted)
+        return self.scheduled or LastScheduledBackup(self.at, self.trusted, self.kit_id)
 
 
 class CompletedBackup(NamedTuple):
@@ -100,7 +104,7 @@ def get_next_backup_time(backups: BackupState, now: UnixSeconds) -> UnixSeconds 
         return None
     if (
         last is None
-        or _have_trusted_cas_changed_since(backups, last.last_scheduled_backup)
+        or _have_keys_changed_since(backups, last.last_scheduled_backup)
         or last.last_scheduled_backup.at > now + DAY_S
     ):
         # If the wall clock jumped back, do not suspend backups until it catches up.
@@ -119,6 +123,10 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
     every_s, last = backups.settings.backup.every.s, _load_last_backup(backups)
     if not _can_back_up(backups):
         return None
+    if (error := _find_kit_error(backups)) is not None:
+        return HealthProblem(
+            ProblemCode.BACKUP_FAILED, f"backups fail, because {error.detail}", remedy=error.hint
+        )
     if last is not None and _backup_contains_inactive_ca(backups, last):
         failure = f" ({backups.progress.failure})" if backups.progress.failure else ""
         return Problem(
@@ -129,6 +137,10 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
         return Problem(
             ProblemCode.BACKUP_FAILED, f"the last backup failed: {backups.progress.failure}"
         )
+    if last is not None and not every_s and _is_kit_replaced(backups, last.kit_id):
+        return Problem(
+            ProblemCode.BACKUP_OVERDUE, "the new recovery kit opens no backup of this host yet"
+        )
     if last is not None and thresholds.is_backup_overdue(last.at, every_s, now):
         return Problem(
             ProblemCode.BACKUP_OVERDUE,
@@ -138,18 +150,20 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
 
 
 def start_backup_if_due(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> None:
-    """Start a backup if the interval has elapsed or the CA was replaced."""
+    """Start a backup if the interval has elapsed or the CA or the kit was replaced."""
     every, progress = backups.settings.backup.every, backups.progress
     if (
         progress.running
         or now_ms < progress.not_before_ms
         or get_next_backup_time(backups, now) != now
+        or _find_kit_error(backups) is not None
     ):
         return
     last = _load_last_backup(backups)
-    replaced = last is not None and _have_trusted_cas_changed_since(
-        backups, last.last_scheduled_backup
-    )
+    if last is None:
+        replaced = _is_kit_replaced(backups, "")
+    else:
+        replaced = _have_keys_changed_since(backups, last.last_scheduled_backup)
     if replaced or now_ms - backups.core.started_ms >= min(STARTUP_DELAY_MS, every.ms):
         start_backup_in_background(backups, None, "broker", now, lambda _batch, _outcome: None)
 
@@ -207,18 +221,14 @@ def _sign_staged_backup(
         _on_backup_failed(backups, job, batch, outcome)
         return
     issuer = backups.authority.keys.issuer
-    if (
-        issuer is not None
-        and issuer.issuing_der != backup_format.decode_header(outcome.header).issuing
-    ):
-        # The backup names the previous CA, so a signature by the current one would not verify.
+    header = backup_format.decode_header(outcome.header)
+    # If the backup names the previous CA, a signature by the current one would not verify.
+    is_ca_replaced = issuer is not None and issuer.issuing_der != header.issuing
+    if is_ca_replaced or _is_kit_replaced(backups, format_kit_id(header.recipient)):
         Path(outcome.staged).unlink(missing_ok=True)
-        _on_backup_failed(
-            backups,
-            job,
-            batch,
-            errors.BusyError("the CA was replaced during the backup", hint="try again"),
-        )
+        what = "CA" if is_ca_replaced else "recovery kit"
+        error = errors.BusyError(f"the {what} was replaced during the backup", hint="try again")
+        _on_backup_failed(backups, job, batch, error)
         return
     signature = (
         issuer.sign(backup_format.build_header_bytes_to_sign(outcome.header))
@@ -241,7 +251,7 @@ def _record_completed_backup(
     backups.progress.running, backups.progress.failure = False, ""
     line = outcome.line
     log(EventName.BACKUP_CREATED, path=line.path, bytes=line.size_bytes, digest=line.digest)
-    last = LastBackup(line.created_at, line.path, line.digest, job.trusted)
+    last = LastBackup(line.created_at, line.path, line.digest, job.trusted, kit_id=line.kit_id)
     if job.has_custom_path:
         previous = _load_last_backup(backups)
         scheduled = (
@@ -295,6 +305,28 @@ def _get_trusted_ca_fingerprints(backups: BackupState) -> tuple[Hex, ...]:
 def _backup_contains_inactive_ca(backups: BackupState, last: LastBackup) -> bool:
     """Return whether the backup contains a CA other than the active one."""
     return bool(last.trusted) and last.trusted[:1] != _get_trusted_ca_fingerprints(backups)[:1]
+
+
+def _have_keys_changed_since(backups: BackupState, last: LastScheduledBackup) -> bool:
+    return _is_kit_replaced(backups, last.kit_id) or _have_trusted_cas_changed_since(backups, last)
+
+
+def get_kit_id(backups: BackupState) -> str:
+    mesh = backups.node.get_mesh_row()
+    return "" if mesh is None else format_kit_id(mesh.recovery_key)
+
+
+def _is_kit_replaced(backups: BackupState, kit_id: str) -> bool:
+    """An empty `kit_id` stands for the mesh's first kit."""
+    return kit_id != get_kit_id(backups) and bool(backups.ledger.get_replacement_kit())
+
+
+def _find_kit_error(backups: BackupState) -> errors.ConflictError | None:
+    try:
+        recovery_kit.require_usable(backups.authority, backups.node.require_key_holder_role())
+    except errors.ConflictError as error:
+        return error
+    return None
 
 
 def _have_trusted_cas_changed_since(backups: BackupState, last: LastScheduledBackup) -> bool:
@@ -364,6 +396,7 @@ def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> backup.Back
         sequence=header.sequence,
         digest=header.digest,
         problem=problem,
+        kit_id=format_kit_id(header.recipient),
     )
 
 

@@ -18,7 +18,7 @@ ADVANCED: Mapping[str, str] = {
     "--listen --enroll-port --mesh-port --setting",
     "join": "--totp-file --again --listen --enroll-port --mesh-port --setting",
     "backup restore": "--unsigned --node-name --listen --enroll-port --mesh-port --setting",
-    "ca": "slot share-root-key request install rollover destroy",
+    "ca": "slot root-key share-root-key request install rollover destroy",
     "cert": "needs-renewal",
     "config": "path init schema",
     "hook": "allow",

@@ -26,6 +26,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "ca.rollover_finished": "the new CA now signs certificates",
         "ca.rollover_aborted": "the CA rollover was aborted",
         "ca.rollover_retired": "the old CA is no longer trusted",
+        "ca.kit_replaced": "the recovery kit was replaced",
         "ca.root_key_shared": "the encrypted root key was given to all key holders",
         "ca.root_key_declined": "sharing the root key was declined",
         "ca.vouched": "an external root cross-signed this CA",

@@ -4,10 +4,7 @@ from broker.wire.root_key import RootKeySharing
 
 NEED = "adding a domain or renewing the CA needs it"
 SHARE_COMMAND = "certmesh ca share-root-key"
-KEEP_KIT = (
-    "keep the recovery kit: once a standby has taken over, the passphrase no longer opens the "
-    "root key"
-)
+ADD_PASSPHRASE = "to let the passphrase open it: certmesh ca root-key add-passphrase"
 
 
 def describe(host: str, sharing: RootKeySharing) -> str:

@@ -6,6 +6,7 @@ received over mutual TLS and signed statements reach the election.
 
 import msgspec
 
+from broker.authority import root_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -208,6 +209,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         visit=reachability.build_last_member_contact_report(failover, now_ms),
         features=failover.report_features(now_ms),
         rules=takeover.describe(node.settings.failover),
+        has_root_key=root_key.opens_with_passphrase(failover.authority),
     )
 
 

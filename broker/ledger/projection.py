@@ -158,6 +158,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.RolloverOldRootRetired: rollover.apply_old_root_retired,
     facts.RootKeyShared: root_key.apply_shared,
     facts.RootKeyDeclined: root_key.apply_declined,
+    facts.KitReplaced: root_key.apply_kit_replaced,
     facts.RootCrossSigned: external_root.apply_root_cross_signed,
     facts.MeshCreated: enrollment.apply_mesh_created,
     facts.EnrollmentOpened: enrollment.apply_enrollment_opened,

@@ -43,9 +43,10 @@ from broker.ledger.rows import JournalHead, MeshRow, RolloverRow
 from broker.ledger.sqlite.archive import copy_archive
 from broker.node.ledger_factory import copy_local_ledger
 from broker.node.membership import read_membership
+from broker.oneshot import backup_contents
 from broker.oneshot.json_command import run_json_command
 from broker.oneshot.snapshot import copy_ca_key_directory
-from broker.pki import backup_format
+from broker.pki import backup_format, recovery_slots
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.runtime.files import ensure_private_directory
 from broker.runtime.parent_death import die_with_reading_parent
@@ -125,14 +126,14 @@ def _write_backup(settings: Settings, paths: Paths, workdir: Path, staged: Path)
     started_at = wall_clock_s()
     files, membership, vault = _copy_backup_files(settings, paths, workdir)
     mesh, rollover, head = _verify_ledger_copy(workdir / LEDGER, membership.host)
-    if compute_sha256_fingerprint(vault.root) != mesh.pin:
+    if {compute_sha256_fingerprint(vault.root), membership.pin} != {mesh.pin}:
         raise errors.BusyError(
             "cannot back up while a rollover is switching to the new CA", hint="try again"
         )
     if not mesh.recovery_key:
         raise errors.ConflictError(
             "this mesh was created without a recovery kit, so a backup could not be decrypted",
-            hint="stop the node and copy its home directory instead",
+            hint="certmesh ca slot add recovery",
         )
     key = os.urandom(backup_format.KEY_BYTES)
     identity = backup_format.BackupKeyHPKEContext(
@@ -227,13 +228,13 @@ def _verify_backup(
         raise errors.BackupRejectedError(
             "backup verification failed: the content read back differs from what was written"
         )
-    if load_ca_key_directory(extracted / AUTHORITY) is None:
-        raise errors.BackupRejectedError("backup verification failed: the backup contains no CA")
-    _, _, head = _verify_ledger_copy(extracted / LEDGER, header.host)
-    if (head.sequence, head.hash) != (header.sequence, header.head_hash):
-        raise errors.BackupRejectedError(
-            "backup verification failed: the journal head does not match the header"
-        )
+    membership, vault = backup_contents.verify_files(extracted, header)
+    with closing(Ledger.open(extracted / LEDGER, node=header.host)) as ledger:
+        backup_contents.verify_ledger(ledger, header, membership)
+        if recovery_slots.find(vault.sealed, ledger.get_replacement_kit()) is None:
+            raise errors.BusyError(
+                "the recovery kit was replaced during the backup", hint="try again"
+            )
 
 
 @contextlib.contextmanager

@@ -55,6 +55,7 @@ from broker.wire.facts import MemberJoined, MeshCreated, RootCrossSigned
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.policy import Policy, normalize_crl_url
 from broker.wire.problems import Problem, ProblemCode, list_texts
+from broker.wire.recovery_kit import format_kit_id
 
 PASSPHRASE_LENGTH_MIN = 12
 TOTP_SECRET_BYTES = 20
@@ -199,6 +200,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         totp_uri=build_otpauth_uri(totp, f"{request.name} {format_datetime(wall_clock_s())}"),
         totp_key=format_totp_key(totp),
         recovery=recovery_kit.format_recovery_secret(recovery),
+        kit_id=format_kit_id(recovery_kit.derive_recovery_public_key(recovery)),
         warnings=list_texts(problems),
         problems=problems,
         permitted_names=request.policy.names,

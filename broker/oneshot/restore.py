@@ -26,14 +26,12 @@ from broker import errors
 from broker.authority.vault import (
     StoredCA,
     install_ca_key_directory,
-    load_ca_key_directory,
     write_key_slot_secret,
 )
 from broker.backup.file import (
     ARCHIVE,
     AUTHORITY,
     LEDGER,
-    MEMBERSHIP,
     SETTINGS,
     check_body_digest,
     extract_backup,
@@ -52,10 +50,10 @@ from broker.ledger.rows import MeshRow
 from broker.ledger.sqlite.file import assign_new_incarnation_id
 from broker.node.deployments import load_saved_reports
 from broker.node.membership import read_membership, write_membership
+from broker.oneshot import backup_contents
 from broker.oneshot.create import move_aside_interrupted_setup_files
 from broker.oneshot.json_command import run_json_command
 from broker.pki import backup_format, seal_format
-from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
 from broker.pki.recover_keys import RestoredKeySlotSecrets, rebuild_key_slots
 from broker.pki.recovery_kit import parse_recovery_secret
@@ -69,8 +67,8 @@ from broker.text import EncodingError, decode_text
 from broker.wire.backup import RestoreParams, RestoreResult
 from broker.wire.base import RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
-from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
+from broker.wire.recovery_kit import format_kit_id
 from broker.wire.replacement import ServiceSteps
 
 WORKDIR_PREFIX = "restoring-"
@@ -177,24 +175,13 @@ def _verify_extracted_files(
     workdir: Path, header: backup_format.BackupHeader, secret: bytes
 ) -> ExtractedBackup:
     """Check the extracted files against each other, the recovery kit and the root fingerprint."""
-    try:
-        membership = decode_json((workdir / MEMBERSHIP).read_bytes(), Membership)
-        vault = load_ca_key_directory(workdir / AUTHORITY)
-    except (OSError, errors.MalformedMessageError, errors.LedgerDamagedError) as error:
-        raise errors.BackupRejectedError(f"the backup contains an unusable file: {error}") from None
-    if vault is None:
-        raise errors.BackupRejectedError("the backup contains no CA")
-    pins = {header.pin, membership.pin, compute_sha256_fingerprint(vault.root)}
-    meshes = {header.mesh_id, membership.mesh_id, vault.sealed.mesh_id}
-    hosts = {header.host, membership.host}
-    if (len(pins), len(meshes), len(hosts)) != (1, 1, 1) or vault.issuing != header.issuing:
-        raise errors.BackupRejectedError("the files in this backup belong to different meshes")
+    membership, vault = backup_contents.verify_files(workdir, header)
     # Unlocking the keys with the kit proves which mesh the backup is from, even if it is unsigned.
     opened = unlock_ca_keys_with_recovery_secret(vault.sealed, secret)
     Issuer.open(root=vault.root, issuing=vault.issuing, issuing_key=opened.issuing_key)
     try:
         with closing(Ledger.open(workdir / LEDGER, node=header.host)) as ledger:
-            mesh = _verify_ledger_matches_backup_header(ledger, header, membership)
+            mesh = backup_contents.verify_ledger(ledger, header, membership)
             rows, members = ledger.head.sequence, ledger.member_count()
             has_root_key = bool(
                 vault.sealed.root_key_copies or ledger.get_shared_root_key(mesh.pin)
@@ -218,24 +205,6 @@ def _verify_extracted_files(
         raise errors.BackupRejectedError(
             f"the journal in this backup is damaged: {error.detail}"
         ) from None
-
-
-def _verify_ledger_matches_backup_header(
-    ledger: Ledger, header: backup_format.BackupHeader, membership: Membership
-) -> MeshRow:
-    """Check a backup's ledger against its header and membership file; return the mesh record."""
-    mesh, head = ledger.mesh(), ledger.head
-    if (head.term, head.sequence, head.hash) != (header.term, header.sequence, header.head_hash):
-        raise errors.BackupRejectedError("the journal in this backup does not match the header")
-    if mesh is None or mesh.mesh_id != header.mesh_id or mesh.pin != header.pin:
-        raise errors.BackupRejectedError("the journal in this backup belongs to a different mesh")
-    if mismatched := ledger.find_corrupt_derived_tables():
-        raise errors.BackupRejectedError(f"these tables do not match the journal: {mismatched}")
-    if ledger.member(membership.member_id) is None:
-        raise errors.BackupRejectedError(
-            "the backed-up node is not a member in this backup's journal"
-        )
-    return mesh
 
 
 def _install_restored_files(
@@ -322,6 +291,7 @@ def _build_result_from_header(
         opened=False,
         signed=bool(signed.signature),
         next_pin=header.next_pin,
+        kit_id=format_kit_id(header.recipient),
     )
 
 

@@ -16,8 +16,10 @@ from broker.oneshot.cross_sign import require_ca_key_directory
 from broker.oneshot.json_command import run_json_command
 from broker.oneshot.restore import unpack_backup
 from broker.pki import recovery_kit, seal, shared_root_key
+from broker.pki.seal_format import CASecretEncryptor
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
+from broker.wire.reasons import Reason
 from broker.wire.root_key import SealRootKeyParams, SealRootKeyResult
 
 
@@ -43,15 +45,33 @@ def seal_root_key(paths: Paths, params: SealRootKeyParams) -> bytes:
         source = _find_in_backup(paths, Path(params.backup), vault, secret)
     else:
         source = _find_on_node(paths, vault)
-    if params.passphrase:
+    if params.passphrase and not (params.backup and source.has_kit_root_key):
         key = seal.decrypt_root_key(source, params.passphrase.encode())
     elif not source.has_kit_root_key:
         raise errors.BadPassphraseError(
-            "only the passphrase opens this root key so far", hint="add --passphrase-file PATH"
+            "only the passphrase opens this root key so far",
+            hint="add --passphrase-file PATH",
+            reason=Reason.ROOT_KEY_NEEDS_PASSPHRASE,
         )
     else:
         key = seal.decrypt_root_key_with_recovery_kit(source, secret)
+    given = recovery_kit.derive_recovery_public_key(secret)
+    for slot in vault.sealed.list_key_slots_of_kinds("recovery") if params.backup else ():
+        if slot.recovery_key not in {"", given}:
+            return _seal_for_later_kit(vault, key, slot.recovery_key, params.passphrase)
     return shared_root_key.encrypt_with_secret(vault.root, key, vault.sealed, secret, os.urandom)
+
+
+def _seal_for_later_kit(vault: StoredCA, key: bytes, recovery_key: str, passphrase: str) -> bytes:
+    if not passphrase:
+        raise errors.BadPassphraseError(
+            "the backup's recovery kit has been replaced, so the passphrase is needed too",
+            hint="add --passphrase-file PATH",
+            reason=Reason.ROOT_KEY_NEEDS_PASSPHRASE,
+        )
+    opened = seal.unlock_ca_keys_with_passphrase(vault.sealed, passphrase.encode())
+    sealer = CASecretEncryptor(vault.sealed.mesh_id, os.urandom, 0)
+    return shared_root_key.encrypt(vault.root, key, recovery_key, opened.wrapping_key, sealer)
 
 
 def _find_on_node(paths: Paths, vault: StoredCA) -> seal.SealedKeys:

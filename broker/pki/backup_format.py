@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Meta
 
+from broker.display.formatting import format_date
 from broker.errors import BackupRejectedError, BadPassphraseError, MeshError
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.chain import (
@@ -40,6 +41,7 @@ from broker.wire.base import Body, RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.ids import DER, Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 from broker.wire.reasons import Reason
+from broker.wire.recovery_kit import format_kit_id
 
 MAGIC = FILE_MAGIC
 VERSION = 1
@@ -137,7 +139,8 @@ def decrypt_backup_content_key(header: BackupHeader, secret: bytes) -> bytes:
     if derive_recovery_public_key(secret) != header.recipient:
         raise BadPassphraseError(
             "this backup was encrypted for a different recovery kit",
-            hint=f"use the recovery kit of mesh {header.mesh_name}, sha256 {header.pin[:16]}",
+            hint=f"use kit {format_kit_id(header.recipient)}, which mesh {header.mesh_name} had "
+            f"on {format_date(header.created_at)}",
             reason=Reason.BACKUP_OTHER_KIT,
         )
     try:

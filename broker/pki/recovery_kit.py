@@ -1,9 +1,8 @@
 """The recovery kit: the secret that decrypts backups and unlocks the CA if all else is lost.
 
 The secret is 32 random bytes, shown as base32 (RFC 4648 section 6) in groups of four. The last
-group is a checksum that distinguishes a typo from the wrong kit. The secret is generated once, at
-init, and is never stored on disk. Key holders store only the public key derived from it, to which
-backups are encrypted.
+group is a checksum that distinguishes a typo from the wrong kit. The secret is never stored on
+a node. Key holders store only the public key derived from it, to which backups are encrypted.
 """
 
 import base64

@@ -314,7 +314,7 @@ def decrypt_root_key_with_recovery_kit(sealed: SealedKeys, secret: bytes) -> byt
                 return opened
     raise BadPassphraseError(
         "the recovery kit does not unlock this CA's root key",
-        hint="use the passphrase, or the recovery kit that was printed when the mesh was created",
+        hint="use the passphrase, or the current recovery kit: certmesh ca show",
     )
 
 

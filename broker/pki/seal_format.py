@@ -62,6 +62,7 @@ class KeySlot(Body, frozen=True):
         guard: For a TOTP slot, the TOTP secret, encrypted under the slot's secret file.
         links: A chain of encrypted keys from the key in `box` to the current wrapping key (see
             `broker.pki.wrapping_keys`); usually empty.
+        recovery_key: For a recovery slot, the kit's public key; empty for the mesh's first kit.
     """
 
     slot_id: ShortText
@@ -76,6 +77,7 @@ class KeySlot(Body, frozen=True):
     peer_id: ShortText = ""
     guard: EncryptedBlob | None = None
     links: tuple[EncryptedBlob, ...] = ()
+    recovery_key: ShortText = ""
 
 
 class EncryptedRootKey(Body, frozen=True):
@@ -130,6 +132,10 @@ class SealedKeys(Body, frozen=True):
     @property
     def has_kit_root_key(self) -> bool:
         return any(not copy.is_passphrase_protected for copy in self.root_key_copies)
+
+    def with_root_key_copies(self, copies: tuple[EncryptedRootKey, ...]) -> "SealedKeys":
+        first = copies[0] if copies else None
+        return msgspec.structs.replace(self, root=first, more_roots=copies[1:])
 
     def find_slot(self, slot_id: str) -> KeySlot | None:
         return next((slot for slot in self.slots if slot.slot_id == slot_id), None)

@@ -12,6 +12,7 @@ from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.chain import parse_der_certificate
 from broker.pki.cross_sign import load_root_key
 from broker.pki.seal import unlock_ca_keys_with_recovery_secret
+from broker.wire.recovery_kit import format_kit_id
 
 
 def encrypt(
@@ -62,16 +63,27 @@ def decrypt(copy: bytes, root: bytes, sealed: seal_format.SealedKeys, secret: by
         BadPassphraseError: The secret is not this mesh's.
         LedgerDamagedError: The copy is not the key of `root`.
     """
-    inner = unwrap(copy, root, sealed.mesh_id, unlock(sealed, secret).wrapping_key) or b""
-    info = seal_format.make_aead_associated_data(sealed.mesh_id, _make_purpose(root))
+    wrapping_key = unlock(sealed, secret).wrapping_key
+    root_key = try_decrypt(copy, root, sealed.mesh_id, wrapping_key, secret)
+    if root_key is None:
+        raise LedgerDamagedError(
+            "the journal's copy of the root key does not belong to this root",
+            hint="use the host that created the CA, or replace the CA: certmesh ca rollover start",
+        )
+    return root_key
+
+
+def try_decrypt(
+    copy: bytes, root: bytes, mesh_id: str, wrapping_key: bytes, secret: bytes
+) -> bytes | None:
+    """Remove both layers, or return None unless that yields the key of `root`."""
+    inner = unwrap(copy, root, mesh_id, wrapping_key) or b""
+    info = seal_format.make_aead_associated_data(mesh_id, _make_purpose(root))
     root_key = recovery_kit.decrypt_with_recovery_kit(secret, inner, info) or b""
     try:
         load_root_key(parse_der_certificate(root), root_key)
     except ValueError:
-        raise LedgerDamagedError(
-            "the journal's copy of the root key does not belong to this root",
-            hint="use the host that created the CA, or replace the CA: certmesh ca rollover start",
-        ) from None
+        return None
     return root_key
 
 
@@ -80,7 +92,8 @@ def unlock(sealed: seal_format.SealedKeys, secret: bytes) -> seal_format.Decrypt
     try:
         return unlock_ca_keys_with_recovery_secret(sealed, secret)
     except BadPassphraseError as error:
-        hint = "use the recovery kit that was printed when this mesh was created"
+        kit_id = format_kit_id(recovery_kit.derive_recovery_public_key(secret))
+        hint = f"you gave kit {kit_id}; use the one that the CA has now: certmesh ca show"
         raise BadPassphraseError(error.detail, hint=hint) from None
 
 

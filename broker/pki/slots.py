@@ -205,17 +205,17 @@ def remove_slot(sealed: SealedKeys, passphrase: bytes, slot_id: str) -> SealedKe
         if roots and not sealed.has_passphrase_root_key:
             raise ConflictError(
                 "cannot remove the recovery slot: only the recovery kit opens the root key",
-                hint=f"make this host the primary, and first run: {RESET_COMMAND}",
+                hint="to replace the kit instead: certmesh ca slot add recovery",
             )
         roots = tuple(root for root in roots if root.slot_id != slot_id)
     slots = tuple(other for other in sealed.slots if other.slot_id != slot_id)
-    return _replace_encrypted_root_key_copies(msgspec.structs.replace(sealed, slots=slots), roots)
+    return msgspec.structs.replace(sealed, slots=slots).with_root_key_copies(roots)
 
 
 def remove_passphrase_root_keys(sealed: SealedKeys) -> SealedKeys:
     """Return the keys with only those copies of the root key that the recovery kit opens."""
     roots = tuple(root for root in sealed.root_key_copies if not root.is_passphrase_protected)
-    return _replace_encrypted_root_key_copies(sealed, roots)
+    return sealed.with_root_key_copies(roots)
 
 
 class TOTPAttempt(RedactedRepr, msgspec.Struct, frozen=True):
@@ -322,10 +322,7 @@ def _can_passphrase_decrypt_root_key_copy(
     sealed: SealedKeys, root: EncryptedRootKey, passphrase: bytes
 ) -> bool:
     """Return whether `passphrase` decrypts this encrypted copy of the root key."""
-    return (
-        _try_decrypt_root_key(_replace_encrypted_root_key_copies(sealed, (root,)), passphrase)
-        is not None
-    )
+    return _try_decrypt_root_key(sealed.with_root_key_copies((root,)), passphrase) is not None
 
 
 def _try_decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes | None:
@@ -334,14 +331,6 @@ def _try_decrypt_root_key(sealed: SealedKeys, passphrase: bytes) -> bytes | None
         return decrypt_root_key(sealed, passphrase)
     except (BadPassphraseError, NotFoundError):
         return None
-
-
-def _replace_encrypted_root_key_copies(
-    sealed: SealedKeys, roots: tuple[EncryptedRootKey, ...]
-) -> SealedKeys:
-    """Return the sealed keys with their encrypted root key copies replaced by `roots`."""
-    first = roots[0] if roots else None
-    return msgspec.structs.replace(sealed, root=first, more_roots=roots[1:])
 
 
 def _make_totp_secret_purpose_label(slot: KeySlot) -> str:

@@ -131,7 +131,8 @@ def _rewrap_slot(
 ) -> seal_format.KeySlot | None:
     purpose = seal_format.make_key_slot_binding_label(slot.kind, slot.slot_id)
     if slot.kind == "recovery" and available.kit:
-        blob = encrypt_blob_to_recovery_key(sealer, available.kit, purpose, wrapping_key)
+        kit = slot.recovery_key or available.kit
+        blob = encrypt_blob_to_recovery_key(sealer, kit, purpose, wrapping_key)
         return replace(slot, box=blob, links=())
     secret = available.secrets.get(slot.slot_id)
     if secret is None:

@@ -6,7 +6,7 @@ After a split brain, they are submitted to the new primary.
 from collections.abc import Sequence
 from itertools import dropwhile
 
-from broker.authority import host_domain
+from broker.authority import host_domain, reviews
 from broker.core.batch import Batch
 from broker.errors import MalformedMessageError, UnknownKindError
 from broker.ledger.journal_pages import convert_row_to_replicated_entry
@@ -19,7 +19,15 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
 from broker.wire.events import BundleChanged
-from broker.wire.facts import AnyFact, MemberJoined, MergeConflict, PolicyChanged
+from broker.wire.facts import (
+    AnyFact,
+    ConflictSide,
+    KitReplaced,
+    MemberJoined,
+    MergeConflict,
+    PolicyChanged,
+)
+from broker.wire.recovery_kit import format_kit_id
 from broker.wire.replication import UnreplicatedEntryBatch, UnreplicatedJournalEntry
 
 ACTOR = "failover"
@@ -149,7 +157,27 @@ def merge_entries(
     withdrawals.reapply_after_merge(ledger, batch, mesh, merged, actor)
     resolve_guest_conflicts(ledger, batch, mesh, merged, actor)
     _add_missing_host_domain_names(replication, batch, merged, actor)
+    _review_replaced_kits(replication, batch, orphans, actor)
     return batch.facts[start:]
+
+
+def _review_replaced_kits(
+    replication: ReplicationState,
+    batch: Batch,
+    orphans: Sequence[conflict_resolution.UnreplicatedEntry],
+    actor: str,
+) -> None:
+    """Tell the operator which recovery kit to keep, if a former primary has made one."""
+    ledger = replication.ledger
+    for orphan in orphans:
+        if isinstance(orphan.fact, KitReplaced):
+            current = format_kit_id(ledger.get_replacement_kit())
+            merged = format_kit_id(orphan.fact.recovery_key)
+            sides = (
+                ConflictSide(replication.node.host, batch.now, value=current),
+                ConflictSide(orphan.origin.node, orphan.origin.at, value=merged),
+            )
+            reviews.open_merge_conflict_review(ledger, batch, "kit", merged, sides, (), actor)
 
 
 def _add_missing_host_domain_names(

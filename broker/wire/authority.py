@@ -61,6 +61,7 @@ class CreateMeshResult(RedactedRepr, Body, frozen=True):
     permitted_networks: tuple[Text, ...] = ()
     host_domain: Text = ""
     problems: tuple[Problem, ...] = ()
+    kit_id: Text = ""
 
 
 class MeshOptions(Body, frozen=True):
@@ -92,7 +93,8 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     """Public information about the CA.
 
     `root_key` is the host on which the passphrase opens the root key, if any. If
-    `root_key_sharing` is `shared`, the recovery kit opens it on every key holder.
+    `root_key_sharing` is `shared`, the recovery kit opens it on every key holder. `kit_id` names
+    the current recovery kit.
 
     `outside_root` names the external root that cross-signed this CA, or was asked to.
     `outside_until` is the expiry of the cross-signature.
@@ -123,6 +125,7 @@ class CAInfoView(Reply, frozen=True, tag="authority-view"):
     warnings: tuple[Text, ...] = ()
     problems: tuple[Problem, ...] = ()
     root_key_sharing: RootKeySharing = ""
+    kit_id: Text = ""
 
 
 @endpoint("GET /v1/ca", "Get the CA's certificates and lock state on this host.", scope="read")

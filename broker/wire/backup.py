@@ -35,7 +35,10 @@ def describe_rollover_effect(pin: Hex, next_pin: Hex, current_pin: Hex) -> Text:
 
 @with_schema_name("BackupLine")
 class BackupListEntry(Body, frozen=True):
-    """One backup file. `problem` says why it cannot be restored, and is empty if it can."""
+    """One backup file. `problem` says why it cannot be restored, and is empty if it can.
+
+    `kit_id` names the recovery kit that opens it.
+    """
 
     name: Text
     path: Text
@@ -45,6 +48,7 @@ class BackupListEntry(Body, frozen=True):
     sequence: Sequence
     digest: Hex
     problem: Text = ""
+    kit_id: Text = ""
 
 
 @endpoint(
@@ -84,12 +88,16 @@ class ListBackups(APIRequest["BackupListView"], frozen=True, tag="list-backups")
 
 @with_schema_name("BackupsView")
 class BackupListView(Reply, frozen=True, tag="backups-view"):
-    """The backups, newest first. `next_at` is the next scheduled backup, or null if disabled."""
+    """The backups, newest first. `next_at` is the next scheduled backup, or null if disabled.
+
+    `kit_id` names the current recovery kit.
+    """
 
     backups: tuple[BackupListEntry, ...]
     directory: Text
     every_s: Count
     next_at: UnixSeconds | None
+    kit_id: Text = ""
 
 
 class RestoreParams(RedactedRepr, Body, frozen=True):
@@ -133,6 +141,7 @@ class RestoreResult(Body, frozen=True):
     next_pin: Hex = ""
     has_root_key: bool | None = None
     services: tuple[ServiceSteps, ...] = ()
+    kit_id: Text = ""
 
 
 class DestroyParams(Body, frozen=True):

@@ -97,6 +97,17 @@ class RootKeyDeclined(JournalRecord, frozen=True, tag="ca.root_key_declined"):
     """An operator chose not to share root keys. A later `RootKeyShared` overrides this."""
 
 
+class KitReplaced(JournalRecord, frozen=True, tag="ca.kit_replaced"):
+    """The recovery kit was replaced by the one with the public key `recovery_key`.
+
+    `sealed_root_key` is the key of the root `pin` for the new kit, if it is shared.
+    """
+
+    recovery_key: ids.Hex
+    pin: ids.Hex
+    sealed_root_key: SealedRootKey = b""
+
+
 class RootCrossSigned(JournalRecord, frozen=True, tag="ca.vouched"):
     """An external root cross-signed this mesh's root, or was asked to.
 

@@ -30,6 +30,7 @@ from broker.wire import (
     notifications,
     ocsp,
     policy,
+    recovery_kit,
     remote_workers,
     renewal,
     replication,
@@ -53,6 +54,7 @@ _MODULES = (
     *(dashboard, deployments, enforcement, ocsp, revocation_checks, revocation_reports, sharing),
     login,
     forwarding,
+    recovery_kit,
     *(replication, rollover, root_key, roster, key_slots, ssh, tokens, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""

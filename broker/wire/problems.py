@@ -215,6 +215,9 @@ class ProblemCode(StrEnum):
     INVITE_STILL_VALID = "invite.still_valid"
     """The reusable invite that enrolled a revoked host is still valid."""
 
+    KIT_LACKS_ROOT_KEY = "kit.lacks_root_key"
+    """The new recovery kit does not open the root key."""
+
     LEDGER_FAILOVER_POSSIBLE = "ledger.failover_possible"
     """A standby may take over while the ledger is being migrated."""
     LEDGER_UNWRITABLE = "ledger.unwritable"

@@ -93,6 +93,8 @@ class Reason(StrEnum):
     REQUEST_ALREADY_APPLIED = "request.already_applied"
     """An earlier primary applied this forwarded request, and its response is not available."""
 
+    ROOT_KEY_NEEDS_PASSPHRASE = "root_key.needs_passphrase"
+    """The recovery kit does not open this copy of the root key."""
     ROLLOVER_IN_PROGRESS = "rollover.in_progress"
     """The CA certificate cannot change during a rollover."""
     ROLLOVER_STANDBY_UNVERIFIED = "rollover.standby_unverified"

@@ -178,7 +178,7 @@ class KeyHolderRoleReport(Body, frozen=True):
     means that an operator requested its promotion. `life` changes with each start of its broker.
     `doubled` lists key holders from which it sees two alternating `life` values. `visit` shows
     whether members can reach it, and `features` what it provides; older releases omit both, and
-    `rules`.
+    `rules`. `has_root_key` is whether a passphrase opens the root key there, or null if unknown.
     """
 
     host: Host
@@ -197,3 +197,4 @@ class KeyHolderRoleReport(Body, frozen=True):
     visit: LastMemberContact | None = None
     features: Annotated[tuple[FeatureReport, ...], Meta(max_length=FEATURES_MAX)] | None = None
     rules: TakeoverRules | None = None
+    has_root_key: bool | None = None

@@ -204,6 +204,7 @@ ANSWERS: dict[str, Shape] = {
     "ca-request": (None, {"file": str, "next": list[str]}),
     "ca-install": (authority.CAInfoView, {}),
     "ca-reissue": (authority.CAInfoView, {"reissued": bool} | CHANGED),
+    "ca-root-key": (None, {"opens_with_passphrase": bool} | CHANGED),
     "ca-share-root-key": (None, {"root_key": str, "root_key_sharing": str} | CHANGED),
     "ca-slot-list": (None, {"state": str, "slots": list[authority.KeySlotView]}),
     "ca-slot-add": (slot.KeySlotChangeReply, CHANGED),

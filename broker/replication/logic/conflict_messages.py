@@ -187,6 +187,16 @@ def _describe_totp_secret_conflict(
     return summary, ("to issue a new secret: certmesh enrollment rotate-totp",)
 
 
+def _describe_replaced_kit(
+    _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    summary = (
+        f"the former primary {lost.by} made recovery kit {lost.value}; new backups need kit "
+        f"{kept.value}"
+    )
+    return summary, (f"if you do not have kit {kept.value}: certmesh ca slot add recovery",)
+
+
 def _describe_settings_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
@@ -291,6 +301,7 @@ _DESCRIBERS: dict[
     "policy": _describe_policy_conflict,
     "enrollment": _describe_enrollment_conflict,
     "totp-secret": _describe_totp_secret_conflict,
+    "kit": _describe_replaced_kit,
     "settings": _describe_settings_conflict,
     "login": _describe_login_conflict,
     "role": _describe_role_conflict,

@@ -200,8 +200,8 @@ def test_second_credential_or_totp_slot_is_rejected(
         send_key_slot_request(broker, make_add_key_slot_request(kind))
 
 
-def test_recovery_slot_cannot_be_added(broker: InProcessBroker) -> None:
-    with pytest.raises(ConflictError, match="cannot add a recovery slot"):
+def test_recovery_slot_cannot_be_added_without_a_new_kit(broker: InProcessBroker) -> None:
+    with pytest.raises(ConflictError, match="needs a new recovery kit"):
         send_key_slot_request(broker, make_add_key_slot_request("recovery"))
 
 

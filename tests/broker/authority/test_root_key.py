@@ -30,6 +30,7 @@ from broker.wire.failover import (
 from broker.wire.ids import Service
 from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.recovery_kit import SetRootKeyAccess
 from broker.wire.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
 from tests.support.mesh import key_slot_helpers
 from tests.support.mesh.backup_helpers import (
@@ -46,6 +47,7 @@ from tests.support.mesh.ca_lifetime_helpers import (
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_broker import PASSPHRASE
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
+from tests.support.mesh.recovery_kits import replace_kit, send
 from tests.support.mesh.rollover_steps import run_full_rollover, start_rollover
 from tests.support.mesh.unshared_root_key import unshared_root_key
 
@@ -171,44 +173,88 @@ def list_guessable(node: InProcessNode) -> list[str]:
     return [v.name for v in vaults if load_ca_key_directory(v).sealed.has_passphrase_root_key]
 
 
-def test_first_node_erases_its_passphrase_copy_as_a_standby(mesh: InProcessMesh) -> None:
+def set_access(node: InProcessNode, **options) -> bool:
+    request = SetRootKeyAccess(**{"kit": node.broker.creation.recovery, **options})
+    return send(node.broker, request).changed
+
+
+def test_handover_and_restart_keep_the_passphrase_copy(mesh: InProcessMesh) -> None:
+    atlas = mesh["atlas"]
+    for primary in ("birch", "atlas"):
+        promote(mesh, primary)
+        atlas.restart()
+        mesh.run(8_000)
+        assert (locate(atlas), locate(mesh["birch"])) == ("atlas", "atlas")
+        assert (list_guessable(atlas), list_guessable(mesh["birch"])) == (["ca"], [])
+        reissue_intermediate(atlas, PASSPHRASE, domains=(f"{primary}.example",))
+        mesh.run(3_000)
+
+
+def test_kit_erases_the_passphrase_copy_and_brings_it_back(mesh: InProcessMesh) -> None:
     atlas, options = mesh["atlas"], {"domains": ("example.org",)}
-    assert (list_guessable(atlas), locate(mesh["birch"])) == (["ca"], "atlas")
-    promote(mesh, "birch")
+    with pytest.raises(errors.BadPassphraseError):
+        set_access(atlas, erase=True, kit=format_recovery_secret(bytes(32)))
+    assert [set_access(atlas, erase=True) for _ in range(2)] == [True, False]
+    mesh.run(2_000)
     assert (list_guessable(atlas), locate(atlas), locate(mesh["birch"])) == ([], "", "")
-    promote(mesh, "atlas")
-    with pytest.raises(errors.NotFoundError) as refusal:
+    with pytest.raises(errors.NotFoundError):
         reissue_intermediate(atlas, PASSPHRASE, **options)
-    assert "--kit-file" in refusal.value.hint
     slot = key_slot_helpers.get_newest_key_slot_id(atlas.broker, "recovery")
     with pytest.raises(errors.ConflictError):
-        key_slot_helpers.send_key_slot_request(
-            atlas.broker, key_slot_helpers.make_remove_key_slot_request(slot)
-        )
-    reissue_intermediate(atlas, "", kit=atlas.broker.creation.recovery, **options)
-    assert list_guessable(atlas) == []
+        send(atlas.broker, key_slot_helpers.make_remove_key_slot_request(slot))
+
+    promote(mesh, "birch")
+    with pytest.raises(errors.BadPassphraseError):
+        set_access(atlas, passphrase=b"a mistyped passphrase")
+    assert [set_access(atlas, passphrase=PASSPHRASE.encode()) for _ in range(2)] == [True, False]
+    assert "*.example.org" in reissue_intermediate(atlas, PASSPHRASE, **options).permitted_names
 
 
-@pytest.mark.parametrize("is_removed", [False, True], ids=["standby", "removed"])
-def test_deposed_primary_erases_its_copy(mesh: InProcessMesh, *, is_removed: bool) -> None:
+def test_unshared_root_key_is_not_erased(old_mesh: InProcessMesh) -> None:
+    with pytest.raises(errors.ConflictError):
+        set_access(old_mesh["atlas"], erase=True)
+    assert list_guessable(old_mesh["atlas"]) == ["ca"]
+
+
+@pytest.mark.parametrize("kept", ["ca", "ca.kept"], ids=["standby", "removed"])
+def test_deposed_primary_keeps_its_copy(mesh: InProcessMesh, kept: str) -> None:
     mesh.run(2_000)
     mesh.cuts |= {("atlas", "birch"), ("atlas", "cedar")}
     mesh.run(30_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
-    if is_removed:
+    if kept == "ca.kept":
         mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
     mesh.cuts.clear()
     mesh.run(15_000)
-    assert list_guessable(mesh["atlas"]) == []
+    assert list_guessable(mesh["atlas"]) == [kept]
 
 
-def test_removed_first_node_deletes_its_keys_like_any_standby(mesh: InProcessMesh) -> None:
+def test_removed_node_without_a_passphrase_copy_deletes_its_keys(mesh: InProcessMesh) -> None:
+    set_access(mesh["atlas"], erase=True)
+    mesh.run(2_000)
     promote(mesh, "birch")
     mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
     mesh.run(8_000)
     assert list(mesh["atlas"].broker.paths.data.rglob("keys.sealed")) == []
 
 
-def test_standby_keeps_an_unshared_key_until_it_is_shared(old_mesh: InProcessMesh) -> None:
+def test_old_backup_gives_the_root_key_to_a_later_kit(old_mesh: InProcessMesh) -> None:
+    backup = str(take_backup(old_mesh["atlas"].broker))
+    promote(old_mesh, "birch")
+    birch = old_mesh["birch"]
+    kit = replace_kit(birch.broker)
+    params = SealRootKeyParams(birch.broker.creation.recovery, backup, PASSPHRASE)
+    birch.ask(Service.CONSOLE, ShareRootKey(seal_root_key(birch.broker.paths, params)), Ack)
+    assert find_copies(birch).decrypt(b"", kit)
+
+
+def test_new_kit_opens_an_unshared_key_without_sharing_it(old_mesh: InProcessMesh) -> None:
+    kit = replace_kit(old_mesh["atlas"].broker)
+    copies = find_copies(old_mesh["atlas"])
+    assert copies.decrypt(b"", kit) == copies.decrypt(PASSPHRASE.encode(), "")
+    assert not copies.shared
+
+
+def test_renominated_standby_keeps_its_copy_until_it_is_erased(old_mesh: InProcessMesh) -> None:
     atlas, birch = old_mesh["atlas"], old_mesh["birch"]
     atlas.ask(Service.CONSOLE, DeclineRootKey("ann"), Ack)
     promote(old_mesh, "birch")
@@ -220,17 +266,8 @@ def test_standby_keeps_an_unshared_key_until_it_is_shared(old_mesh: InProcessMes
     assert list_guessable(atlas) == ["ca.kept"]
     share(birch, backup)
     old_mesh.run(3_000)
+    assert set_access(atlas, erase=True)
     assert list_guessable(atlas) == []
-
-
-def test_node_without_a_recovery_slot_keeps_its_copy(mesh: InProcessMesh) -> None:
-    atlas = mesh["atlas"].broker
-    slot = key_slot_helpers.get_newest_key_slot_id(atlas, "recovery")
-    key_slot_helpers.send_key_slot_request(
-        atlas, key_slot_helpers.make_remove_key_slot_request(slot)
-    )
-    promote(mesh, "birch")
-    assert (atlas.subsystems.node.role, list_guessable(mesh["atlas"])) == ("standby", ["ca"])
 
 
 def test_restored_primary_keeps_its_passphrase_copy(mesh: InProcessMesh) -> None:
@@ -240,17 +277,14 @@ def test_restored_primary_keeps_its_passphrase_copy(mesh: InProcessMesh) -> None
     assert list_guessable(atlas) == ["ca"]
 
 
-def test_standby_erases_its_copy_of_the_next_root_too(home: Path) -> None:
+def test_standby_keeps_its_copy_of_the_next_root_too(home: Path) -> None:
     with install_fake_clock() as clock:
         mesh = create_default_mesh(home, clock)
         start_rollover(mesh)
         mesh.run(6_000)
         assert len(list_guessable(mesh["atlas"])) == 2
         promote(mesh, "borea")
-        assert list_guessable(mesh["atlas"]) == []
-        mesh["borea"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Ack)
-        mesh.run(8_000)
-        assert list(mesh["atlas"].broker.paths.data.rglob("keys.sealed")) == []
+        assert len(list_guessable(mesh["atlas"])) == 2
 
 
 def test_sharing_waits_for_an_older_standby(old_mesh: InProcessMesh) -> None:

@@ -18,6 +18,7 @@ RESOLVED_ELSEWHERE = {
     "the next report or renewal replaces it": """
         certificate.served certificate.renewal_requested certificate.renewal_failed guest.served""",
     "the first copy is kept, and any copy wins": "ca.root_key_shared ca.root_key_declined",
+    "the last writer wins, always with a review": "ca.kit_replaced",
     "a merged record is ignored": "ssh.authority_retired",
     "see withdrawals and guest_conflicts": """
         guest.created guest.changed guest.certified acme.account_ended dashboard.granted

@@ -68,7 +68,7 @@ def test_key_from_an_old_backup_serves_every_command(real_mesh, certmesh, kit, h
 
 
 def test_rollover_prompts_for_the_kit(real_mesh, certmesh, kit, home, monkeypatch) -> None:
-    assert "keep the recovery kit" in certmesh("ca", "share-root-key", *kit).err
+    assert certmesh("ca", "share-root-key", *kit).status == Exit.OK
     real_mesh.run(2_000)
     stop_primary_and_await_failover(real_mesh)
     real_mesh.run(2_000)
@@ -104,6 +104,7 @@ def test_kit_replaces_the_passphrase_of_a_locked_key_holder(certmesh, kit, home,
 @pytest.mark.parametrize("primaries", [("birch",), ("birch", "atlas")])
 def test_rollover_never_skips_cross_signing_silently(real_mesh, certmesh, kit, home, primaries):
     certmesh(*SHARE, *kit)
+    certmesh("ca", "root-key", "remove-passphrase", *kit)
     real_mesh.run(2_000)
     for host in primaries:
         request = PromoteNode(operator="ann", force=False, dry_run=False)
@@ -115,3 +116,14 @@ def test_rollover_never_skips_cross_signing_silently(real_mesh, certmesh, kit, h
         assert (done.status, "--kit-file" in done.out) == (Exit.CONFLICT, True)
         done = certmesh(*start, "--json", "--without-kit", typed=PASSPHRASE)
     assert (done.status, "ca.not_cross_signed" in done.out) == (Exit.OK, True)
+
+
+def test_passphrase_copy_is_erased_and_added_again(certmesh, kit) -> None:
+    def ca(*words: str):
+        return certmesh("ca", *words, "--passphrase-file", "-", "--json", typed=PASSPHRASE)
+
+    certmesh(*SHARE, *kit)
+    assert certmesh("ca", "root-key", "remove-passphrase", *kit, "--json").body["changed"]
+    assert "ca root-key add-passphrase" in ca("renew").body["hint"]
+    assert ca("root-key", "add-passphrase", *kit).body["opens_with_passphrase"]
+    assert ca("renew").status == Exit.OK

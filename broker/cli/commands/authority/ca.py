@@ -46,6 +46,7 @@ UNLOCK_TIMEOUT_MS = 60_000
         request,
         install,
         root_key.share_root_key,
+        root_key.access,
     ],
 )
 def ca() -> None:
@@ -100,6 +101,7 @@ def _build_ca_summary_rows(view: CAInfoView, node: NodeView) -> list[tuple[str, 
         ("issuing", f"valid until {format_date(view.issuing_not_after)}"),
         *build_ca_name_constraint_rows(view),
         ("root key", describe_root_key(view.root_key, view.root_key_sharing)),
+        *([("recovery kit", view.kit_id)] if view.kit_id else []),
         ("unlocked by", slots or "-"),
         *([("cross-signed", _describe_cross_signature(view))] if view.outside_root else []),
     ]

@@ -9,7 +9,7 @@ from typing import cast
 
 import click
 
-from broker.cli.commands.authority import root_key
+from broker.cli.commands.authority import new_kit, root_key
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.arguments import resolve_id_from_prefix_or_host
@@ -26,9 +26,7 @@ from broker.wire.key_slots import (
     SlotKind,
 )
 
-CHANGE_TIMEOUT_MS = 60_000
-"""Allows for several key derivations on a slow board, plus a call to the peer for a peer slot."""
-SLOT_KINDS = ("passphrase", "credential", "systemd", "totp", "peer")
+SLOT_KINDS = ("passphrase", "credential", "systemd", "totp", "peer", "recovery")
 SLOT_DESCRIPTIONS = {
     "passphrase": "a passphrase entered by an operator",
     "credential": "a key file on this host, at every start",
@@ -90,9 +88,14 @@ def list_(ctx: CLIContext) -> None:
     "--kit",
     "use_kit",
     is_flag=True,
-    help="Prompt for the recovery kit instead of a lost passphrase (for KIND passphrase).",
+    help="Prompt for the recovery kit instead (for KIND passphrase or recovery).",
 )
 @click.option("--kit-file", metavar="PATH|-", help="Like --kit, but read it from a file or stdin.")
+@click.option(
+    "--new-kit-file",
+    metavar="PATH",
+    help="Write the new kit to this file instead of printing it (for KIND recovery).",
+)
 @pass_session
 def add(
     ctx: CLIContext,
@@ -103,11 +106,16 @@ def add(
     new_passphrase_file: str | None,
     use_kit: bool,
     kit_file: str | None,
+    new_kit_file: str | None,
 ) -> None:
-    """Add an unlock method.
+    """Add an unlock method, or replace the recovery kit.
 
     Requires an existing passphrase, and exits with status 7 if it is wrong. If you have lost it,
     run `ca slot add passphrase --kit` on each key holder. The CA may be locked.
+
+    KIND recovery makes a new recovery kit for the whole mesh. Run it on the primary, with the
+    passphrase or the old kit. The old kit still opens earlier backups and copies of disks, so if
+    it has leaked, also run `ca rollover start`.
     """
     if bool(peer) != (kind == "peer"):
         raise click.UsageError(
@@ -116,19 +124,30 @@ def add(
     if new_passphrase_file and kind != "passphrase":
         raise click.UsageError("--new-passphrase-file is only valid for kind passphrase")
     use_kit = use_kit or bool(kit_file)
+    if kind == "recovery":
+        new_kit.replace(ctx, passphrase_file, kit_file, new_kit_file, use_kit=use_kit)
+        return
+    if new_kit_file:
+        raise click.UsageError("--new-kit-file is only valid for kind recovery")
     if use_kit and (kind != "passphrase" or passphrase_file):
         raise click.UsageError(
-            "the recovery kit is only valid for kind passphrase, and without --passphrase-file"
+            "the recovery kit is only valid for kind recovery, and for kind passphrase without "
+            "--passphrase-file"
         )
     if kit_file == new_passphrase_file == "-":
         raise click.UsageError("--kit-file and --new-passphrase-file cannot both read stdin")
     kit = root_key.read_kit(ctx, kit_file) if use_kit else ""
-    passphrase = "" if use_kit else _read_current_passphrase(ctx, passphrase_file)
+    passphrase = "" if use_kit else root_key.read_passphrase(ctx, passphrase_file)
     new = _read_new_passphrase(ctx, new_passphrase_file) if kind == "passphrase" else ""
     request = AddKeySlot(
         cast("SlotKind", kind), passphrase.encode(), new=new.encode(), peer=peer, kit=kit
     )
-    api = ctx.create_api_client(CHANGE_TIMEOUT_MS)
+    _add_slot(ctx, request)
+
+
+def _add_slot(ctx: CLIContext, request: AddKeySlot) -> None:
+    kind, peer = request.slot_kind, request.peer
+    api = ctx.create_api_client(root_key.CHANGE_TIMEOUT_MS)
     added = ctx.unless_done(lambda: api.call(request))
     answer = added or _find_existing_key_slot(api.call(GetCAInfo()), kind, peer)
     if ctx.json:
@@ -156,9 +175,11 @@ def remove(ctx: CLIContext, *, slot_id: str, passphrase_file: str | None) -> int
         slot_id, [(entry.slot_id, entry.kind) for entry in slots], "slot"
     )
     chosen = next(entry for entry in slots if entry.slot_id == resolved_id)
-    ctx.confirm(f"Remove slot {resolved_id} ({_describe_unlock_method(chosen.kind, chosen.peer)})?")
-    request = RemoveKeySlot(resolved_id, _read_current_passphrase(ctx, passphrase_file).encode())
-    answer = ctx.create_api_client(CHANGE_TIMEOUT_MS).call(request)
+    method = _describe_unlock_method(chosen.kind, chosen.peer)
+    effect = ", which this host's backups need" if chosen.kind == "recovery" else ""
+    ctx.confirm(f"Remove slot {resolved_id} ({method}){effect}?")
+    request = RemoveKeySlot(resolved_id, root_key.read_passphrase(ctx, passphrase_file).encode())
+    answer = ctx.create_api_client(root_key.CHANGE_TIMEOUT_MS).call(request)
     if ctx.json:
         ctx.screen.print_json("ca-slot-remove", to_json_value(answer) | {"changed": True})
     else:
@@ -181,12 +202,6 @@ def _find_existing_key_slot(view: CAInfoView, kind: str, peer: str) -> KeySlotCh
     """Return the existing slot of this kind, without the secrets shown only at creation."""
     matches = (entry for entry in view.slots if entry.kind == kind and entry.peer in ("", peer))
     return KeySlotChangeReply(next(matches).slot_id, kind)
-
-
-def _read_current_passphrase(ctx: CLIContext, source: str | None) -> str:
-    if source:
-        return read_secret_from_file_or_stdin(source)
-    return ask_secret(ctx, "CA passphrase", "--passphrase-file")
 
 
 def _read_new_passphrase(ctx: CLIContext, source: str | None) -> str:

@@ -1,6 +1,7 @@
 """The printable recovery kit: the recovery secret and instructions for using it."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from broker.cli.user_files import switch_to_user_who_can_create_file
@@ -12,6 +13,17 @@ from broker.wire.authority import CreateMeshResult
 GROUPS_PER_LINE = 7
 
 
+@dataclass(frozen=True, repr=False)
+class Kit:
+    """What the page of a replacement kit shows. `name` is the mesh's, and `recovery` the secret."""
+
+    name: str
+    host: str
+    pin: str
+    kit_id: str
+    recovery: str
+
+
 def format_secret_lines(secret: str) -> Sequence[str]:
     """Split the recovery secret into lines of character groups for printing."""
     groups = secret.split("-")
@@ -19,15 +31,16 @@ def format_secret_lines(secret: str) -> Sequence[str]:
     return [" ".join(groups[start : start + GROUPS_PER_LINE]) for start in starts]
 
 
-def render_recovery_kit(created: CreateMeshResult, now: int) -> str:
+def render_recovery_kit(kit: Kit | CreateMeshResult, now: int) -> str:
     """Return the text of the recovery kit, which contains the secret."""
-    rows = "\n".join(f"    {line}" for line in format_secret_lines(created.recovery))
+    rows = "\n".join(f"    {line}" for line in format_secret_lines(kit.recovery))
     return f"""\
 certmesh recovery kit
 
-mesh      {created.name}
-made on   {created.host}, {format_date(now)}
-sha256    {group_digits(created.pin)}
+mesh      {kit.name}
+kit       {kit.kit_id}
+made on   {kit.host}, {format_date(now)}
+sha256    {group_digits(kit.pin)}
 
 secret
 {rows}

@@ -1,5 +1,6 @@
 """`certmesh backup`: create, list, verify and restore backups."""
 
+import select
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +21,9 @@ from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal import prompt
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.user_files import expand_user_path, stage_output_in_data_dir
-from broker.clock import wall_clock_s
+from broker.clock import boottime_ms, wall_clock_s
 from broker.display.formatting import format_count, format_rfc3339, group_digits
-from broker.errors import ConflictError
+from broker.errors import BusyError, ConflictError
 from broker.runtime.exit_codes import Exit
 from broker.settings.loading import names_database
 from broker.wire.backup import (
@@ -36,6 +37,8 @@ from broker.wire.problems import ProblemCode
 from broker.wire.replacement import format_step
 
 CREATE_TIMEOUT_MS = 600_000
+BUSY_WAIT_MS = 120_000
+BUSY_RETRY_MS = 1_000
 DIGEST_PREFIX_LENGTH = 16
 
 
@@ -78,7 +81,16 @@ def create(ctx: CLIContext, *, output: str) -> None:
 
 
 def _request_backup(ctx: CLIContext, path: str) -> BackupView:
-    return ctx.create_api_client(CREATE_TIMEOUT_MS).call(TakeBackup(path=path))
+    """Create a backup, after waiting for one that the node has started by itself."""
+    api = ctx.create_api_client(CREATE_TIMEOUT_MS)
+    deadline_ms = boottime_ms() + ctx.get_timeout_ms_or_default(BUSY_WAIT_MS)
+    while True:
+        try:
+            return api.call(TakeBackup(path=path))
+        except BusyError:
+            if boottime_ms() >= deadline_ms:
+                raise
+        select.poll().poll(BUSY_RETRY_MS)
 
 
 def _create_backup_at(ctx: CLIContext, path: Path) -> BackupView:
@@ -104,7 +116,7 @@ def list_(ctx: CLIContext) -> None:
         ctx.screen.print_json("backup-list", to_json_value(view))
         return
     ctx.screen.print_table(
-        ("FILE", "CREATED", "TERM", "ENTRY", "BYTES", "PROBLEM"),
+        ("FILE", "CREATED", "TERM", "ENTRY", "BYTES", "KIT", "PROBLEM"),
         [
             (
                 entry.name,
@@ -112,6 +124,7 @@ def list_(ctx: CLIContext) -> None:
                 str(entry.term),
                 str(entry.sequence),
                 str(entry.size_bytes),
+                _describe_kit(entry.kit_id, view.kit_id),
                 entry.problem or "-",
             )
             for entry in view.backups
@@ -125,6 +138,12 @@ def list_(ctx: CLIContext) -> None:
             else "a backup is due, but may wait until the node has been running for 5 minutes"
         )
     ctx.screen.print_note(f"stored in {view.directory}; {schedule}")
+
+
+def _describe_kit(kit_id: str, current: str) -> str:
+    if kit_id and current:
+        return f"{kit_id} ({'current' if kit_id == current else 'old'})"
+    return kit_id or "-"
 
 
 @backup.command()
@@ -252,6 +271,7 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
             ("sha256", group_digits(info.pin)),
             ("journal", f"entry {info.sequence}, term {info.term}"),
             ("signed", "yes, by the CA in the backup" if info.signed else "no: the CA was locked"),
+            ("recovery kit", info.kit_id),
             ("content", _describe_backup_contents(info)),
         ]
     )

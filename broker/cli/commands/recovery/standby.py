@@ -4,7 +4,6 @@ Exit status: 5 if the local CA key is locked; 8 if --wait times out; 9 if this n
 primary, the request conflicts with another node's role, or failover is blocked.
 """
 
-from contextlib import suppress
 from typing import Any
 
 import click
@@ -17,13 +16,12 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import boottime_ms, wall_clock_s
-from broker.display import root_key, standby_text
+from broker.display import standby_text
 from broker.display.duration import Duration
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.settings.loading import load_layers
 from broker.settings.shared import FEATURES
-from broker.wire.authority import GetCAInfo
 from broker.wire.failover import (
     ListStandbys,
     NominateStandby,
@@ -111,9 +109,6 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None, share: bool) 
     was_listed = ctx.json and any(line.host == host for line in api.call(ListStandbys()).lines)
     nominated = ctx.unless_done(lambda: api.call(NominateStandby(host, share=share)))
     changed = {"changed": nominated is not None and not was_listed}
-    with suppress(MeshError):  # the nomination has succeeded
-        if (ca := api.call(GetCAInfo())).root_key and ca.root_key_sharing == "shared":
-            ctx.screen.print_note(root_key.KEEP_KIT)
     if not ctx.node_option:
         _note_what_standby_needs(ctx, host)
     if wait is None:
