@@ -36,6 +36,7 @@ CONTENTS = {
         *("reference/commands", "reference/screens", "reference/settings", "reference/files"),
         *("reference/states", "reference/http", "reference/rights", "reference/metrics"),
         "reference/python",
+        "reference/keys",
     ),
     "Contribute": ("development", "architecture", "decisions", "CHANGELOG"),
 }

@@ -27,10 +27,12 @@ def main() -> int:
     parser.add_argument(
         "--only", default="", help='check one guarantee or fault row, such as P7 or "row 18"'
     )
+    parser.add_argument("--test", default="", help="check the rules whose test ID has this text")
     options = parser.parse_args()
     chosen = [guard for guard in load_safety_rule_mutations() if options.only in ("", guard.mark)]
+    chosen = [guard for guard in chosen if options.test in guard.test]
     if not chosen:
-        parser.error(f"no guard is defined for {options.only!r}")
+        parser.error(f"no guard is defined for {options.only or options.test!r}")
     with tempfile.TemporaryDirectory(prefix="cmg-") as directory:
         copy = _copy_source_tree(Path(directory))
         tests = sorted({guard.test for guard in chosen})
