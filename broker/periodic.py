@@ -21,7 +21,7 @@ from broker.failover import fencing, restored_services, role, rollback
 from broker.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
 from broker.guests.probes import update_probe_schedule
-from broker.health import hosts, verdict
+from broker.health import hosts, theft, verdict
 from broker.node import duties, silent_key_holders
 from broker.node.addresses import refresh_advertised_addresses, save_contact
 from broker.node.clock import check_and_log_clock_skew
@@ -187,6 +187,7 @@ class PeriodicTasks:
         start_backup_if_due(subsystems.backups, now_ms, now)
         update_published_ssh_ca_keys(subsystems.roster, batch)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)
+        theft.close_if_cured(subsystems.status, batch, Tick(now_ms, now))
         journal_head_witness.record_lasting_mismatches(subsystems.audit, batch, now_ms)
         start_archiving_if_due(subsystems.audit, now_ms, now)
         self._run_alert_scan(batch, now)

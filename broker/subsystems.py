@@ -38,7 +38,7 @@ from broker.failover.state import FailoverState
 from broker.failover.takeover import run_periodic_failover_tasks
 from broker.guests.service_requests import grant_approved_names
 from broker.guests.state import GuestState
-from broker.health import verdict
+from broker.health import theft, verdict
 from broker.ledger.ledger import Ledger
 from broker.node import addresses
 from broker.node.deployments import load_saved_reports
@@ -205,6 +205,7 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     )
     failover.known_alerts = partial(list_alerts_sent_by_this_node, subsystems.notifications)
     failover.report_problems = partial(verdict.list_shared, subsystems.status)
+    failover.report_slots = partial(theft.report_slots, subsystems.status)
     failover.report_features = partial(observe.report_features, subsystems.sharing)
     subsystems.replication.find_gaps = partial(gaps.find, subsystems.sharing)
     subsystems.sharing.use_settings = partial(_replace_settings, subsystems)

@@ -10,7 +10,7 @@ from typing import Any
 
 from broker.wire import lost_holders
 from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry
-from broker.wire.facts_failover import RECOVERY_RULES
+from broker.wire.facts_failover import RECOVERY_RULES, THEFT_RULE, THEFT_STEP_RULE
 
 TEMPLATES: Mapping[str, str] = MappingProxyType(
     {
@@ -219,6 +219,16 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "the shared {feature} settings were re-encrypted for the new CA",
     ),
     ("merge.conflict", lambda fields: fields.get("rule") in RECOVERY_RULES, RECOVERY_TEMPLATE),
+    (
+        "merge.conflict",
+        lambda fields: fields.get("rule") == THEFT_RULE,
+        "{subject} was reported stolen with the CA key",
+    ),
+    (
+        "merge.conflict",
+        lambda fields: fields.get("rule") == THEFT_STEP_RULE,
+        "the theft requires the step {subject}",
+    ),
     ("approval.pending", lambda fields: fields.get("method") == "acme", ACME_APPROVAL_TEMPLATE),
     (
         "approval.pending",

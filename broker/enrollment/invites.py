@@ -25,6 +25,7 @@ from broker.node.peer_auth import get_primary_endpoint
 from broker.pki import totp
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
+from broker.replication import key_custody, theft_reviews
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
@@ -176,10 +177,13 @@ def revoke_invite_with_members(
         for member in members:
             fact = facts.MemberRevoked(member.member_id, member.host, reason)
             record_revocation(ledger, batch, fact, request.operator)
+            theft_reviews.open_if_stolen(
+                enrollment.node, batch, member.member_id, reason, request.operator
+            )
     return wire.InviteRevocation(
         invite_id=invite.invite_id,
         members=tuple(sorted(member.host for member in members)),
-        key_holders=tuple(m.host for m in members if m.role != "member" or m.nominated),
+        key_holders=tuple(m.host for m in members if key_custody.has_trusted_key(ledger, m)),
         changed=bool(members) or not invite.is_revoked,
     )
 

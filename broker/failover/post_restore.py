@@ -186,9 +186,11 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     namesake = (
         () if rolled_back else restored_identity.revoke_lost_namesake(failover, poll.evidence)
     )
+    known = {restore.mark.was, *dict(failover.ledger.list_revoked_with_role())}
     adopted = promote_to_primary(failover, batch, promotion, now_ms, poll.evidence)
-    # The record of a restore already counts the members.
-    if rolled_back or namesake or len(adopted.descriptions) > adopted.members:
+    # The record of a restore already counts the members, but a key holder may have been stolen.
+    key_holders = dict(failover.ledger.list_revoked_with_role()).keys() - known
+    if rolled_back or namesake or key_holders or len(adopted.descriptions) > adopted.members:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
         recovery_reviews.open_for_revocations(
             failover.ledger, batch, rule, node.host, namesake + adopted.descriptions, gap

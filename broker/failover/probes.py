@@ -98,7 +98,12 @@ def handle_key_holder_probe(
         return wire.HelloAnswer(claim, gossip)
     unreachable_reason = why_shut_off(failover, request.claim.host, caller.now_ms)
     return wire.HelloAnswer(
-        claim, gossip, unreachable_reason, failover.known_alerts(), failover.report_problems()
+        claim,
+        gossip,
+        unreachable_reason,
+        failover.known_alerts(),
+        failover.report_problems(),
+        failover.report_slots(),
     )
 
 
@@ -171,7 +176,9 @@ def list_peers(
 ) -> wire.PeersView:
     """Return the failover worker's latest probe results and mDNS records."""
     summaries = tuple(
-        msgspec.structs.replace(probe, gossip=type(probe.gossip)(), known=None, problems=None)
+        msgspec.structs.replace(
+            probe, gossip=type(probe.gossip)(), known=None, problems=None, slots=None
+        )
         for probe in failover.node.mesh_view.probe_results
     )
     return wire.PeersView(summaries, failover.node.mesh_view.hints)

@@ -18,6 +18,7 @@ from broker.processes.state import ProcessRegistry
 from broker.units import Millis
 from broker.wire import signed_statements
 from broker.wire.base import Body
+from broker.wire.failover_probes import SlotReport
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
 from broker.wire.node import NodeEndpoint
 from broker.wire.notifications import NotifiedAlert
@@ -204,6 +205,7 @@ class FailoverState(Subsystem):
         known_alerts: Callback that returns the alerts already sent to operators.
         report_features: Callback that returns what this node provides besides signing.
         report_problems: Callback that returns the problems to show on the other key holders.
+        report_slots: Callback that describes the slots of this node's CA key.
     """
 
     core: CoreState
@@ -232,3 +234,4 @@ class FailoverState(Subsystem):
     known_alerts: Callable[[], tuple[NotifiedAlert, ...] | None] = _default_known_alerts_callback
     report_features: Callable[[Millis], tuple[FeatureReport, ...]] = lambda _now_ms: ()
     report_problems: Callable[[], HealthProblems | None] = lambda: None
+    report_slots: Callable[[], SlotReport | None] = lambda: None

@@ -26,6 +26,7 @@ from broker.health import (
     removal,
     roles,
     services,
+    theft,
 )
 from broker.health.finding import Finding, Notice, attach
 from broker.health.state import HealthState
@@ -82,6 +83,7 @@ def collect(
     warnings.extend(services.iter_problems(health.node, overview, at.now))
     if removal.is_removed(health.node):
         return list(removal.iter_relevant(warnings))
+    warnings.extend(theft.iter_problems(health, at))
     if health.node.role == "primary":
         warnings.extend(hosts.iter_problems(health, at.now))
         warnings.extend(iter_ocsp_warnings(health.roster, at))

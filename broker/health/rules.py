@@ -110,6 +110,7 @@ RULES: Mapping[str, Rule] = {
     Code.CA_CREDENTIAL_UNUSABLE: Rule("warning", "node", After(), "certmesh doctor"),
     Code.CA_EXPIRED: Rule("error", "holders", "ca.expiring", "certmesh ca show"),
     Code.CA_EXPIRING: Rule("warning", "holders", "ca.expiring", "certmesh ca show"),
+    Code.CA_KEY_EXPOSED: Rule("error", "mesh", After(per_subject=False), "certmesh review list"),
     Code.CA_LOCKED: Rule("error", "local", "failover.blocked", "certmesh ca unlock"),
     Code.CA_ROLLOVER_UNFINISHED: Rule(
         "warning", "mesh", After(7 * DAY_S), "certmesh ca rollover status"
@@ -270,7 +271,6 @@ COMMAND_WARNINGS = frozenset(
         Code.ACME_NAME_MISSING,
         Code.BACKUP_FOREIGN_ADDRESS,
         Code.CA_CONSTRAINTS_CRITICAL,
-        Code.CA_KEY_EXPOSED,
         Code.CA_NOT_CROSS_SIGNED,
         Code.CHANGE_UNREPLICATED,
         Code.CHECK_AVOIDABLE,

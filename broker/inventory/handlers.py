@@ -21,6 +21,7 @@ from broker.node import presence
 from broker.node.standby_levels import require_replicable
 from broker.pki.chain import check_issued_by, encode_public_key_info, parse_der_certificate
 from broker.renewal.deployed_certificates import is_deployed
+from broker.replication import key_custody, theft_reviews
 from broker.units import UnixSeconds
 from broker.wire import inventory as wire
 from broker.wire.facts import AnyFact, MemberRevoked
@@ -158,10 +159,14 @@ def revoke_certificate(
         require_replicable(authority.node, fact)
     for fact in facts:
         require_room(ledger, fact, caller.now)
+    members = {f.member_id: f.host for f in (*facts, *implied) if isinstance(f, MemberRevoked)}
     if not request.dry_run:
         for fact in facts:
             revocation.record_revocation(ledger, batch, fact, request.operator)
-    members = (fact.host for fact in (*facts, *implied) if isinstance(fact, MemberRevoked))
+        for member_id in members:
+            theft_reviews.open_if_stolen(authority.node, batch, member_id, reason, request.operator)
+    rows = filter(None, map(ledger.member, members))
+    key_holders = tuple(one.host for one in rows if key_custody.has_trusted_key(ledger, one))
     shown = (row, *same_key[:SAME_KEY_LISTED_MAX])
     entry, *others = (
         _build_certificate_list_entry(
@@ -169,7 +174,7 @@ def revoke_certificate(
         )
         for old in shown
     )
-    return wire.CertificateRevocation(entry, tuple(dict.fromkeys(members)), tuple(others))
+    return wire.CertificateRevocation(entry, tuple(members.values()), tuple(others), key_holders)
 
 
 def _list_other_certificates_of_key(

@@ -24,6 +24,7 @@ from broker.ledger.external_root import ExternalRootQueries
 from broker.ledger.guest_probes import GuestProbeQueries
 from broker.ledger.guest_queries import GuestQueries
 from broker.ledger.journal import ChainVerificationResult, RowMetadata
+from broker.ledger.key_custody import KeyCustodyQueries
 from broker.ledger.login import LoginQueries
 from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
@@ -72,6 +73,7 @@ class Ledger(
     NotificationStore,
     JournalReplicationStore,
     ReusableInviteQueries,
+    KeyCustodyQueries,
 ):
     """A node's database: the journal, the tables derived from it, and node-local state."""
 

@@ -21,7 +21,7 @@ from broker.notifications.state import NotificationState
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.units import UnixSeconds
 from broker.wire.facts import ACMEAccountBoundToGuest, InviteUsed
-from broker.wire.facts_failover import RECOVERY_RULES, RESTORED_SERVICE_RULE
+from broker.wire.facts_failover import RECOVERY_RULES, RESTORED_SERVICE_RULE, THEFT_RULES
 from broker.wire.notifications import NoticeEvent
 
 ACCOUNT_EVENT: NoticeEvent = "guest.registered"
@@ -94,7 +94,7 @@ def record_merge_conflict_alerts(
     if not rows:
         return
     for row in rows:
-        if row.rule == RESTORED_SERVICE_RULE:
+        if row.rule in {RESTORED_SERVICE_RULE, *THEFT_RULES}:
             continue  # one status problem covers all of these
         event: NoticeEvent = (
             "revocation.recovered" if row.rule in RECOVERY_RULES else "merge.review"

@@ -9,7 +9,7 @@ from broker.errors import NotFoundError
 from broker.failover import recovery_reviews, restored_services
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import ConflictReviewRow
-from broker.replication import service_reviews
+from broker.replication import service_reviews, theft_reviews
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
 from broker.replication.state import ReplicationState
 from broker.units import UnixSeconds
@@ -21,6 +21,8 @@ from broker.wire.facts_failover import (
     RECOVERY_RULES,
     RESTORED_SERVICE_RULE,
     ROLLBACK_RULE,
+    THEFT_RULE,
+    THEFT_RULES,
 )
 from broker.wire.ids import Service
 from broker.wire.problems import Problem, ProblemCode
@@ -52,6 +54,9 @@ def describe_merge_conflict_review(
         summary, actions = recovery_reviews.describe_revocations(
             row.rule, row.subject, row.kept, row.lost
         )
+        actions = (*theft_reviews.iter_lost_report_advice(ledger), *actions)
+    elif row.rule in THEFT_RULES:
+        summary, actions = theft_reviews.describe(row)
     elif row.rule == RESTORED_SERVICE_RULE:
         summary, actions = restored_services.describe(row)
     elif text := service_reviews.describe(ledger, row, kept, lost):
@@ -82,7 +87,8 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
             ProblemCode.REVIEW_RECOVERED_REVOCATIONS,
             "lost revocations were recovered from other hosts: certmesh review list",
         )
-    if conflicts := conflicts - len(services) - sum(rule in RECOVERY_RULES for rule in rules):
+    others = len(services) + sum(rule in RECOVERY_RULES | THEFT_RULES for rule in rules)
+    if conflicts := conflicts - others:
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
         yield Problem(
             ProblemCode.REVIEW_MERGE_CONFLICT,
@@ -119,11 +125,16 @@ def close_merge_conflict_review(
     """
     replication.node.require_active_primary_role()
     matches = [
-        review.review_id
+        review
         for review in replication.ledger.reviews(REVIEWS_MAX, match=request.review_id)
         if request.review_id and review.review_id.startswith(request.review_id)
     ]
     if len(matches) != 1:
         raise NotFoundError("no such review", hint="certmesh review list")
-    batch.append(MergeConflictReviewed(matches[0]), request.operator)
+    (review,) = matches
+    if review.rule == THEFT_RULE:
+        member_id = theft_reviews.get_member_id(review)
+        theft_reviews.close(replication.ledger, batch, member_id, request.operator)
+    else:
+        batch.append(MergeConflictReviewed(review.review_id), request.operator)
     return Ack()

@@ -17,14 +17,17 @@ from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node import peer_auth
 from broker.node.deployments import save_changed_reports
 from broker.node.presence import compute_possibly_online_timeout_s
+from broker.replication import key_custody, theft_reviews
 from broker.replication.long_poll import count_live_and_caught_up_standbys
 from broker.roster import replacement
 from broker.roster.member_views import MemberSummaryBuilder, build_member_summary
 from broker.roster.state import RosterState
+from broker.text import TEXT_LENGTH_MAX
 from broker.units import UnixSeconds
 from broker.wire import roster as wire
 from broker.wire.expiry_dates import find_earliest_expiry
 from broker.wire.facts import MemberRevoked
+from broker.wire.facts_revocation import THEFT_REASON, is_theft
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
 from broker.wire.ssh_formats import format_fingerprint
@@ -187,6 +190,7 @@ def get_member(
         member=build_member_summary(roster, member, current, caller.now),
         invite_id=invite.invite_id if invite else "",
         invite_pattern=invite.pattern if invite else "",
+        ca_key=theft_reviews.get_custody(roster.ledger, member),
         replacement=replacement.list_steps(roster.node, member),
         certificates=tuple(
             wire.MemberCertificateEntry(
@@ -225,26 +229,53 @@ def revoke_member(
 ) -> wire.RevocationAnswer:
     """Revoke a member and all its certificates. This node rejects them from the next request on."""
     roster.node.require_active_primary_role()
-    member = _get_member_by_host_or_raise(roster, request.host, caller.now)
-    if member.member_id == (roster.node.membership.member_id if roster.node.membership else ""):
-        raise ConflictError(
-            "the primary cannot revoke itself",
-            hint=f"hand over first: certmesh standby step-down, on {member.host}; or destroy the "
-            f"CA: certmesh ca destroy, on {member.host}",
-        )
+    reason = request.reason
+    if request.stolen and not is_theft(reason):
+        reason = f"{THEFT_REASON}: {reason}"[:TEXT_LENGTH_MAX].removesuffix(": ")
+    member = _get_member_to_revoke(roster, request, caller.now)
     used: unrecorded.Expiries = {}
-    if member.state != "revoked" and not request.dry_run:
+    is_new = member.state != "revoked"
+    if is_new and not request.dry_run:
         save_changed_reports(roster.node, batch)
         used = unrecorded.list_all(roster.ledger, member.member_id, batch.now)
-        fact = MemberRevoked(member.member_id, member.host, request.reason)
+        fact = MemberRevoked(member.member_id, member.host, reason)
         record_revocation(roster.ledger, batch, fact, request.operator)
-    is_new = not request.dry_run and lost_history.revoke_name(
-        roster.node, batch, member.host, request.reason, request.operator
-    )
+    if not request.dry_run:
+        node, operator = roster.node, request.operator
+        is_new |= theft_reviews.open_if_stolen(node, batch, member.member_id, reason, operator)
+        is_new |= lost_history.revoke_name(node, batch, member.host, reason, operator)
     require_recorded(roster.ledger, used, member.host)
-    if member.state == "revoked" and not is_new:
+    if not is_new and not (request.replaced and request.dry_run):
         raise ConflictError(f"{member.host} is already revoked", already=True)
     return _build_revocation_report(roster, caller, member)
+
+
+def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember, now: int) -> MemberRow:
+    if request.replaced:
+        if (former := _find_replaced_key_holder(roster, request.host)) is None:
+            raise NotFoundError(
+                f"no revoked host named {request.host!r} had the key of a CA that is still trusted",
+                hint="check the name: certmesh member list",
+            )
+        return former
+    member = _get_member_by_host_or_raise(roster, request.host, now)
+    if member.member_id == (roster.node.membership.member_id if roster.node.membership else ""):
+        hint = (
+            f"hand over first: certmesh standby step-down, on {member.host}; or destroy the "
+            f"CA: certmesh ca destroy, on {member.host}"
+        )
+        is_stolen = request.stolen or is_theft(request.reason)
+        if is_stolen and _find_replaced_key_holder(roster, member.host):
+            hint = (
+                "if the machine that it replaced was stolen: "
+                f"certmesh member revoke {member.host} --stolen --replaced"
+            )
+        raise ConflictError("the primary cannot revoke itself", hint=hint)
+    return member
+
+
+def _find_replaced_key_holder(roster: RosterState, host: str) -> MemberRow | None:
+    return next((one for one in key_custody.list_revoked(roster.ledger) if one.host == host), None)
 
 
 def _build_revocation_report(
@@ -278,6 +309,7 @@ def _build_revocation_report(
     serials |= {row.serial: row.not_after for row in recorded if row.not_after >= caller.now}
     return wire.RevocationAnswer(
         open_invite_id=invite.invite_id if invite and is_open else "",
+        ca_key=theft_reviews.get_custody(roster.ledger, member),
         ssh_keys=ssh_keys,
         unproven_ssh_keys=unproven_ssh_keys,
         restored_at=restored_at if may_lack_serials else None,

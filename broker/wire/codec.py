@@ -36,6 +36,7 @@ _ADDED_FIELDS = {
     "grant-service": ("share", "follow_policy"),
     "nominate-standby": ("share",),
     "revoke-guest": ("force",),
+    "revoke-member": ("stolen", "replaced"),
 }
 """By tag, the fields added to a released forwardable request. Each default must be falsy."""
 

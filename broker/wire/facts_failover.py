@@ -116,6 +116,12 @@ RESTORED_SERVICE_RULE = "restored-service"
 
 `subject` is `SERVICE@HOST`. `kept` and `lost` are the commands that grant and deploy it again.
 """
+THEFT_RULE, THEFT_STEP_RULE = "theft", "theft-step"
+THEFT_RULES = frozenset({THEFT_RULE, THEFT_STEP_RULE})
+"""Values of `MergeConflict.rule` for a stolen key holder, and for a step of the response.
+
+`kept` is a summary and `lost` the advice. `kept_side` has the member's ID and the step's name.
+"""
 
 
 class MergeConflict(JournalRecord, frozen=True, tag="merge.conflict"):

@@ -1,4 +1,4 @@
-"""The journal record that revokes one certificate, and the check for a key compromise reason."""
+"""The journal record that revokes one certificate, and the reasons that have an effect."""
 
 from broker.wire.base import JournalRecord
 from broker.wire.ids import Hex, Text, UnixSeconds
@@ -8,10 +8,16 @@ KEY_COMPROMISE_REASON = "key compromise"
 
 It is part of the reason text so that the revocation records of every release can carry it.
 """
+THEFT_REASON = "stolen"
 
 
 def is_key_compromise(reason: str) -> bool:
     return reason.partition(":")[0].strip().lower() == KEY_COMPROMISE_REASON
+
+
+def is_theft(reason: str) -> bool:
+    """Return whether a host's revocation says that someone else has its keys."""
+    return reason.partition(":")[0].strip().lower() in {THEFT_REASON, KEY_COMPROMISE_REASON}
 
 
 class CertificateRevoked(JournalRecord, frozen=True, tag="certificate.revoked"):

@@ -1,5 +1,9 @@
 """Messages of the failover worker: mDNS advertisements, peer probes and their results."""
 
+from typing import Annotated
+
+from msgspec import Meta
+
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.ids import Hex, Host, Port, Text
@@ -70,6 +74,23 @@ class KeyHolderProbe(Request, frozen=True, tag="hello"):
     gossip: SignedStatementGossip = SignedStatementGossip()
 
 
+class SlotSummary(Body, frozen=True):
+    """A key slot. If it `uses_old_key`, an earlier CA's wrapping key opens the CA key with it."""
+
+    slot_id: Text
+    kind: Text
+    created_at: int
+    uses_old_key: bool
+    peer: Text = ""
+
+
+class SlotReport(Body, frozen=True):
+    """How a key holder unlocks the key of the CA `pin`. It contains no key material."""
+
+    pin: Hex
+    slots: Annotated[tuple[SlotSummary, ...], Meta(max_length=256)]
+
+
 class HelloAnswer(Reply, frozen=True, tag="hello-answer"):
     """The reply to a `KeyHolderProbe`: this node's role and its latest signed statements.
 
@@ -84,6 +105,7 @@ class HelloAnswer(Reply, frozen=True, tag="hello-answer"):
     unreached: Text = ""
     known: tuple[NotifiedAlert, ...] | None = None
     problems: HealthProblems | None = None
+    slots: SlotReport | None = None
 
 
 @with_schema_name("Sighting")
@@ -108,6 +130,7 @@ class PeerProbeResult(Body, frozen=True):
     known: tuple[NotifiedAlert, ...] | None = None
     refusal_reason: Text = ""
     problems: HealthProblems | None = None
+    slots: SlotReport | None = None
 
 
 class ReportProbeResults(Request, frozen=True, tag="report-sightings"):

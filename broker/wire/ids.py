@@ -78,6 +78,8 @@ Term = Annotated[int, Meta(ge=0, lt=1 << 53)]
 Sequence = Annotated[int, Meta(ge=0, lt=1 << 53)]
 """The sequence number of a journal row."""
 
+CAKeyCustody = Literal["none", "held", "stolen"]
+"""Whether a host has had the key of a CA that is still trusted, or its theft is an open problem."""
 Role = Literal["none", "client", "member", "standby", "primary"]
 
 CAState = Literal["absent", "locked", "unlocked"]

@@ -104,9 +104,11 @@ class CertificateRevocation(Reply, frozen=True, tag="certificate-revocation"):
     """What a revocation covers, or would cover in a dry run.
 
     `revoked_members` are revoked entirely, because they use one of the certificates. `same_key` are
-    the other certificates of a compromised key.
+    the other certificates of a compromised key. `key_holders` are the revoked members that had the
+    key of a CA that is still trusted.
     """
 
     certificate: CertificateListEntry
     revoked_members: tuple[Text, ...] = ()
     same_key: tuple[CertificateListEntry, ...] = ()
+    key_holders: tuple[Text, ...] = ()

@@ -97,7 +97,7 @@ class ProblemCode(StrEnum):
     CA_EXPIRING = "ca.expiring"
     """The CA certificate expires soon."""
     CA_KEY_EXPOSED = "ca.key_exposed"
-    """A revoked host may have a copy of the CA key."""
+    """A revoked host may have the CA key. After a reported theft, the remedy is the next step."""
     CA_LOCKED = "ca.locked"
     """The CA key is locked."""
     CA_NOT_CROSS_SIGNED = "ca.not_cross_signed"

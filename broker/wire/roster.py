@@ -76,6 +76,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     """One member with its certificates, newest first, and the reusable invite that enrolled it.
 
     `replacement` has the commands that give its services to a machine that rejoins in its place.
+    `ca_key` is as in `RevocationAnswer`.
     """
 
     member: MemberListEntry
@@ -83,6 +84,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     invite_id: ids.Hex = ""
     invite_pattern: ids.Text = ""
     replacement: tuple[ReplacementStep, ...] = ()
+    ca_key: ids.CAKeyCustody = "none"
 
 
 @endpoint(
@@ -92,12 +94,19 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     schema="RevokeBody",
 )
 class RevokeMember(APIRequest["RevocationAnswer"], frozen=True, tag="revoke-member"):
-    """Permanently revoke a member's identity and all its certificates."""
+    """Permanently revoke a member's identity and all its certificates.
+
+    `stolen` reports a theft, even of a revoked host, as do the reasons `stolen` and `key
+    compromise`. With `replaced`, the request is about the revoked key holder that had this name
+    before a restore or a re-enrollment, and the present host stays.
+    """
 
     host: ids.Host
     reason: ids.Text = ""
     operator: ids.Text = ""
     dry_run: bool = False
+    stolen: bool = False
+    replaced: bool = False
 
 
 class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
@@ -108,7 +117,9 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     restored or rolled back so recently that `serials` may be incomplete. `ssh_keys` are the
     fingerprints of the SSH host keys that are revoked with the member. `unproven_ssh_keys` are not
     revoked, because the member never proved that they are its own. `open_invite_id` is the reusable
-    invite that enrolled the member, if it is neither revoked nor expired.
+    invite that enrolled the member, if it is neither revoked nor expired. `ca_key` is `held` if the
+    member had the key of a CA that is still trusted; revoke it with `stolen` to report a theft. It
+    is then `stolen` for as long as the problem `ca.key_exposed` lasts.
     """
 
     host: ids.Host
@@ -125,6 +136,7 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     ssh_keys: tuple[ids.Text, ...] = ()
     unproven_ssh_keys: tuple[ids.Text, ...] = ()
     open_invite_id: ids.Hex = ""
+    ca_key: ids.CAKeyCustody = "none"
 
 
 @endpoint(

@@ -249,6 +249,7 @@ ANSWERS: dict[str, Shape] = {
             "changed": bool,
             "certificate": make_optional_field_type(inventory.CertificateListEntry),
             "revoked_members": make_optional_field_type(list[str]),
+            "key_holders": make_optional_field_type(list[str]),
             "same_key": make_optional_field_type(list[inventory.CertificateListEntry]),
         },
     ),

@@ -34,6 +34,7 @@ CONTENTS = {
     "Evaluate": ("security", "reliability", "performance"),
     "Reference": (
         *("reference/commands", "reference/screens", "reference/settings", "reference/files"),
+        "reference/revocation",
         *("reference/states", "reference/http", "reference/rights", "reference/metrics"),
         "reference/python",
         "reference/keys",

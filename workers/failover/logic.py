@@ -131,6 +131,7 @@ def make_probe_result(
                 unreached_here=unreached_here,
                 known=answer.known,
                 problems=answer.problems,
+                slots=answer.slots,
             )
         case failover_probes.HelloAnswer(claim=claim):
             error: Exception = PeerUnreachableError(

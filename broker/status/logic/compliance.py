@@ -241,7 +241,7 @@ def _evaluate_clock_and_conflict_rules(inputs: ComplianceInputs) -> Iterator[Com
     else:
         yield _make_rule_result("clock", "ok", f"offset of {off_s} s")
     if inputs.reviews:
-        detail = f"{inputs.reviews} merge conflicts need review"
+        detail = f"{inputs.reviews} items need review"
         yield _make_rule_result("reviews", "fail", detail, "certmesh review list")
     else:
         yield _make_rule_result("reviews", "ok", "none open")

@@ -5,6 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from broker.wire.base import Ack
+from broker.wire.failover import RemoveStandby
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.roster import RevocationAnswer, RevokeMember
 from tests.broker.authority.key_distribution import (
     find_decryptable_journal_secrets,
     unlock_with_credential,
@@ -55,3 +60,15 @@ def test_standby_fetches_next_key_from_primary_and_database_never_stores_it(
         == get_issuing_root_fingerprint(mesh["borea"])
         == new
     )
+
+
+@pytest.mark.long
+def test_theft_of_a_former_standby_asks_for_a_new_database_password(mesh: RolloverMesh) -> None:
+    atlas = mesh["atlas"]
+    atlas.ask(Service.CONSOLE, RemoveStandby("borea", "ann"), Ack)
+    for replaced in (False, True):
+        request = RevokeMember("borea", operator="ann", stolen=replaced, replaced=replaced)
+        atlas.ask(Service.CONSOLE, request, RevocationAnswer)
+    problems = atlas.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    (remedy,) = (problem.remedy for problem in problems if problem.code == "ca.key_exposed")
+    assert "PostgreSQL password" in remedy

@@ -214,10 +214,10 @@ def test_standby_list_counts_conflicts_awaiting_review(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     console.answer(*LIST, sample_standby_list(reviews=1))
-    assert "1 conflict needs review: certmesh" in certmesh("standby", "list").out
+    assert "1 item needs review: certmesh" in certmesh("standby", "list").out
     console.answer(*LIST, sample_standby_list(reviews=2))
     result = certmesh("standby", "list")
-    assert "2 conflicts need review" in result.out
+    assert "2 items need review" in result.out
     assert result.status == Exit.ATTENTION
 
 

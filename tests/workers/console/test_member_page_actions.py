@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
+from broker.wire.facts import StandbyReady, StandbyRemoved
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.ssh import SignSSHUserKey, SSHUserCertificate
@@ -79,3 +80,16 @@ def test_revoked_hosts_page_names_its_reusable_invite(site: PermanentDashboard) 
     alice = site.grant("alice", "admin")
     assert fetch(site, alice, "POST /members/web-1/revoke")[0] == 303
     assert "revoke the invite for web-*" in fetch(site, alice, "GET /members/web-1")[1]
+
+
+def test_former_standbys_page_offers_to_report_a_theft(site: PermanentDashboard) -> None:
+    alice, field = site.grant("alice", "admin"), 'name="stolen" value="true"'
+    assert field not in fetch(site, alice, "GET /members/birch")[1]
+    member_id = site.broker.ledger.member_by_host("birch").member_id
+    records = (StandbyReady(member_id, "birch"), StandbyRemoved(member_id, "birch", ""))
+    site.broker.dispatch_request_batch([], lambda batch: [batch.append(r, "ann") for r in records])
+    for form in ("reason=retired", "stolen=true"):
+        assert field in fetch(site, alice, "GET /members/birch")[1]
+        assert "ca slot add passphrase" not in fetch(site, alice, "GET /")[1]
+        assert fetch(site, alice, "POST /members/birch/revoke", form)[0] == 303
+    assert "ca slot add passphrase" in fetch(site, alice, "GET /")[1]

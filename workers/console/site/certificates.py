@@ -166,6 +166,7 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
         "member": view.member,
         "certificates": view.certificates,
         "reach": revocation_status,
+        "ca_key": view.ca_key,
         "invite_pattern": view.invite_pattern,
         "deployments": listed.deployments,
         "entered": request.body.names if isinstance(request.body, MemberNamesForm) else (),

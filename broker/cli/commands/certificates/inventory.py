@@ -21,12 +21,13 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal import pki_input
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
-from broker.display import vocabulary
+from broker.display import theft_text, vocabulary
 from broker.display.duration import format_due_in
 from broker.display.formatting import format_rfc3339
 from broker.errors import MeshError, StorageError
 from broker.runtime.exit_codes import Exit
 from broker.wire import inventory
+from broker.wire.facts_revocation import is_theft
 from broker.wire.guests import get_service_name
 from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
@@ -182,6 +183,10 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
         )
         if not dry_run:
             _print_revocation_follow_up_notes(ctx, result, compromised=compromised)
+    is_stolen = not dry_run and (compromised or is_theft(reason))
+    for holder in result.key_holders if result is not None else ():
+        text = theft_text.describe_custody(holder, "stolen" if is_stolen else "held")
+        ctx.screen.report(ProblemCode.CA_KEY_EXPOSED, text, holder)
     details = {} if dry_run else _report_enforcement(ctx, serial, result, has_file=bool(der))
     if ctx.json:
         details |= to_json_value(result) if result is not None else {}

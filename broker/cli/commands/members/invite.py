@@ -16,6 +16,7 @@ from broker.cli.terminal.arguments import HOST, matches_id_or_host, resolve_id_f
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
 from broker.clock import wall_clock_s
+from broker.display import theft_text
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.display.invite_text import describe_invite
@@ -281,10 +282,6 @@ def _revoke_with_members(ctx: CLIContext, api: APIClient, invite_id: str) -> Inv
         question = f"Permanently revoke the invite and its hosts {', '.join(hosts)}?"
         ctx.confirm(question, "nothing was revoked")
     result = api.call(RevokeInviteWithMembers(invite_id))
-    if result.key_holders:
-        ctx.screen.warn(
-            ProblemCode.CA_KEY_EXPOSED,
-            f"{', '.join(result.key_holders)} may have a copy of the CA key; if it is not in safe "
-            f"hands, replace the CA: {ctx.format_command('ca rollover start')}",
-        )
+    for host in result.key_holders:
+        ctx.screen.warn(ProblemCode.CA_KEY_EXPOSED, theft_text.describe_custody(host, "held"), host)
     return result

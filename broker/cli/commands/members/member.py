@@ -5,6 +5,7 @@ from functools import partial
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.commands import enforcement
@@ -16,6 +17,7 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
+from broker.display import theft_text
 from broker.display.duration import Duration, format_time_left
 from broker.display.formatting import format_rfc3339, short_id
 from broker.errors import MeshError
@@ -133,19 +135,39 @@ def show(ctx: CLIContext, *, host: str) -> None:
 @member.command()
 @click.argument("host", type=HOST)
 @click.option("--reason", default="", help="Reason to record in the audit log.")
+@click.option("--stolen", is_flag=True, help="Report a theft, even if HOST is already revoked.")
+@click.option(
+    "--replaced",
+    is_flag=True,
+    help="With --stolen: keep HOST, and report the key holder that had its name before.",
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be revoked.")
 @_WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Duration | None) -> int:
+def revoke(
+    ctx: CLIContext,
+    *,
+    host: str,
+    reason: str,
+    stolen: bool,
+    replaced: bool,
+    dry_run: bool,
+    wait: Duration | None,
+) -> int:
     """Permanently revoke a host and all its certificates.
+
+    If a stolen host had the CA key, `status` then shows each next step until the mesh is safe.
 
     With --wait, exits with status 8 if an online host does not enforce the revocation in time.
     """
+    request = RevokeMember(host, reason, dry_run=dry_run, stolen=stolen, replaced=replaced)
+    if replaced:
+        return _report_theft_of_replaced(ctx, request)
     _note_services(ctx, host)
     if not dry_run:
         ctx.confirm(f"Permanently revoke {host} and all its certificates?", "nothing was revoked")
     api = ctx.create_api_client()
-    revoked = ctx.unless_done(lambda: api.call(RevokeMember(host, reason, dry_run=dry_run)))
+    revoked = ctx.unless_done(lambda: api.call(request))
     answer = revoked or api.call(GetRevocationPropagation(host))
     if not dry_run:
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
@@ -153,6 +175,7 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
     wait_ms = None if wait is None else wait.ms
     if ctx.json:
         _report_open_invite(ctx, answer)
+        _report_ca_key(ctx, answer)
         report = {} if dry_run else _report_enforcement(ctx, answer, wait_ms)
         ctx.screen.print_json(
             "member-revoke",
@@ -181,7 +204,31 @@ def revoke(ctx: CLIContext, *, host: str, reason: str, dry_run: bool, wait: Dura
             "certificate that it lost then is not on the CRL until you run: "
             f"{ctx.format_command('cert revoke FILE')}"
         )
+    _report_ca_key(ctx, answer)
     return status
+
+
+def _report_theft_of_replaced(ctx: CLIContext, request: RevokeMember) -> int:
+    if not request.stolen:
+        raise click.UsageError("--replaced is only valid with --stolen")
+    api = ctx.create_api_client()
+    reported = ctx.unless_done(lambda: api.call(request))
+    answer = reported or api.call(replace(request, dry_run=True))
+    if not request.dry_run:
+        _report_ca_key(ctx, answer)
+    if ctx.json:
+        outcome = {"changed": reported is not None, "dry_run": request.dry_run}
+        ctx.screen.print_json("member-revoke", to_json_value(answer) | outcome)
+    else:
+        verb = "would be" if request.dry_run else "is"
+        ctx.screen.line(f"the former {answer.host} {verb} reported as stolen")
+    return Exit.OK
+
+
+def _report_ca_key(ctx: CLIContext, answer: RevocationAnswer) -> None:
+    if answer.ca_key != "none":
+        text = theft_text.describe_custody(answer.host, answer.ca_key)
+        ctx.screen.report(ProblemCode.CA_KEY_EXPOSED, text, answer.host)
 
 
 def _note_services(ctx: CLIContext, host: str) -> None:

@@ -16,7 +16,12 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_age
 from broker.display.formatting import format_rfc3339, short_id
 from broker.wire import failover
-from broker.wire.facts_failover import RECOVERY_RULES, RESTORED_SERVICE_RULE
+from broker.wire.facts_failover import (
+    RECOVERY_RULES,
+    RESTORED_SERVICE_RULE,
+    THEFT_RULE,
+    THEFT_RULES,
+)
 
 REVIEWS_ROUTE = "/v1/reviews"
 MARGIN = "  "
@@ -26,7 +31,7 @@ INVITE_KINDS = frozenset({"invite", "withdrawn", "overused"})
 
 @click.group(cls=CommandGroup)
 def review() -> None:
-    """Review the results of a merge, restore or rollback."""
+    """Review the results of a merge, restore, rollback or theft."""
 
 
 @review.command("list")
@@ -75,7 +80,9 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
     ]
     decided = ("decided", f"{format_rfc3339(entry.at)}, journal entry {entry.sequence}")
     ctx.screen.print_label_value_pairs(
-        [decided] if entry.kind in {*RECOVERY_RULES, RESTORED_SERVICE_RULE} else [*sides, decided]
+        [decided]
+        if entry.kind in {*RECOVERY_RULES, *THEFT_RULES, RESTORED_SERVICE_RULE}
+        else [*sides, decided]
     )
     ctx.screen.line()
     _print_suggested_actions(ctx.screen, entry, margin="")
@@ -86,12 +93,15 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
 @click.argument("review_id", metavar="ID")
 @pass_session
 def close(ctx: CLIContext, *, review_id: str) -> None:
-    """Mark a conflict as reviewed.
+    """Mark an item as reviewed, or dismiss a theft.
 
     ID can be a review ID, a prefix of one, or the review's subject.
     """
     api = ctx.create_api_client()
-    resolved_id = _find_merge_conflict(api, review_id).review_id
+    entry = _find_merge_conflict(api, review_id)
+    if entry.kind == THEFT_RULE:
+        ctx.confirm(f"Dismiss the theft of {entry.subject} and all its remaining steps?")
+    resolved_id = entry.review_id
     api.call(failover.CloseMergeConflictReview(resolved_id))
     if ctx.json:
         ctx.screen.print_json("review-close", {"review_id": resolved_id, "state": "closed"})

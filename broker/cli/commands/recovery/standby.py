@@ -59,7 +59,7 @@ def list_(ctx: CLIContext) -> int:
         standby_text.collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm)
     )
     if view.reviews:
-        phrase = "conflict needs" if view.reviews == 1 else "conflicts need"
+        phrase = "item needs" if view.reviews == 1 else "items need"
         text = f"{view.reviews} {phrase} review: {ctx.format_command('review list')}"
         problems.append(Problem(ProblemCode.REVIEW_MERGE_CONFLICT, text))
     warnings = list(list_texts(problems))
@@ -195,7 +195,10 @@ def remove(ctx: CLIContext, *, host: str) -> int:
         {"host": host, "changed": removed is not None},
     )
     if removed is not None:
-        ctx.screen.print_note("if it received the CA key, it may still have a copy")
+        command = ctx.format_command(f"member revoke {host} --stolen")
+        ctx.screen.print_note(
+            f"if it received the CA key, it may still have a copy; to report a theft: {command}"
+        )
     return Exit.OK
 
 

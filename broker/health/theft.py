@@ -1,0 +1,262 @@
+"""Lead the operator from the theft of a key holder to its cure, one step at a time.
+
+No progress is stored: the next step follows from the ledger and the key slots, so it stays right
+after a failover or an aborted rollover. The broker takes none of the steps, because most of them
+can lock people out. Several thefts share one problem, because they share one rollover.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from broker.authority import rollover_readiness, ssh_rollover
+from broker.authority.rollover_keys import has_ca_key
+from broker.authority.ssh_trust import is_ssh_ca_key_revoked
+from broker.core.batch import Batch
+from broker.core.caller import Moment
+from broker.display.formatting import short_id
+from broker.errors import WithheldError
+from broker.health.finding import Finding
+from broker.health.state import HealthState
+from broker.ledger.ledger import Ledger
+from broker.ledger.rows import ConflictReviewRow, MemberRow, RolloverRow
+from broker.pki.authority import compute_sha256_fingerprint
+from broker.replication import key_custody, theft_reviews
+from broker.replication.theft_reviews import Step
+from broker.text import TEXT_LENGTH_MAX, abbreviate_list, truncate
+from broker.wire.facts import TOTPRotated
+from broker.wire.facts_failover import THEFT_RULE
+from broker.wire.failover_probes import SlotReport, SlotSummary
+from broker.wire.problems import Problem, ProblemCode
+
+ACTOR = "broker"
+HOSTS_LISTED_MAX = 3
+
+
+class Theft(NamedTuple):
+    """The stolen key holders, their open manual steps, and when the last one lost its role."""
+
+    holders: Sequence[MemberRow]
+    reviews: Sequence[ConflictReviewRow]
+    cut_off_at: int
+
+    def exposes(self, ledger: Ledger, pin: str) -> bool:
+        return any(key_custody.could_fetch(ledger, holder, pin) for holder in self.holders)
+
+
+def iter_problems(health: HealthState, at: Moment) -> Iterator[Problem]:
+    """Yield the problem. A standby does so only while the primary, which knows more, does not."""
+    theft = _find(health)
+    if theft is None or _is_reported_by_primary(health):
+        return
+    if remedy := next(_iter_steps(health, theft, at), ""):
+        hosts = abbreviate_list([holder.host for holder in theft.holders], HOSTS_LISTED_MAX)
+        yield Finding(
+            ProblemCode.CA_KEY_EXPOSED,
+            f"the CA key was stolen with {hosts}, and the mesh is not safe yet",
+            theft.holders[0].host,
+            remedy=truncate(remedy, TEXT_LENGTH_MAX),
+        )
+
+
+def close_if_cured(health: HealthState, batch: Batch, at: Moment) -> None:
+    node = health.node
+    if node.election is None or not node.is_active_primary or node.handover:
+        return
+    theft = _find(health)
+    if theft is None or node.election.write_blocker(node.get_election_inputs(), at.now_ms):
+        return
+    if not theft.reviews and not any(_iter_steps(health, theft, at)):
+        for holder in theft.holders:
+            theft_reviews.close(health.ledger, batch, holder.member_id, ACTOR)
+
+
+def report_slots(health: HealthState) -> SlotReport | None:
+    """Describe this node's slots. The recovery slot gets each new wrapping key by itself."""
+    if (vault := health.authority.keys.vault) is None:
+        return None
+    slots = (
+        SlotSummary(slot.slot_id, slot.kind, slot.created_at, bool(slot.links), slot.peer)
+        for slot in vault.sealed.slots
+        if slot.kind != "recovery"
+    )
+    return SlotReport(compute_sha256_fingerprint(vault.root), tuple(slots))
+
+
+def _find(health: HealthState) -> Theft | None:
+    ledger = health.ledger
+    if health.node.role not in {"primary", "standby"}:
+        return None
+    rows = theft_reviews.list_open(ledger)
+    member_ids = dict.fromkeys(map(theft_reviews.get_member_id, rows))
+    if not (holders := list(filter(None, map(ledger.member, member_ids)))):
+        return None
+    ends = filter(None, (key_custody.find_end(ledger, holder) for holder in holders))
+    cut_off_at = max((end.local_stamp.at for end in ends), default=rows[-1].at)
+    return Theft(holders, [row for row in rows if row.rule != THEFT_RULE], cut_off_at)
+
+
+def _is_reported_by_primary(health: HealthState) -> bool:
+    primary = health.node.get_remote_primary_endpoint()
+    if primary is None or health.node.role == "primary":
+        return False
+    return any(
+        problem.code == ProblemCode.CA_KEY_EXPOSED
+        for probe in health.node.mesh_view.probe_results
+        if probe.host == primary.host
+        for problem in probe.problems or ()
+    )
+
+
+def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[str]:
+    """Yield what remains to be done. Each step assumes that there was none before it."""
+    ledger, pin = health.ledger, health.node.require_key_holder_role().pin
+    if health.node.role != "primary":
+        yield (
+            "to see the next step: certmesh status, on the primary; upgrade the primary if it does "
+            "not list this problem"
+        )
+        return
+    is_exposed = theft.exposes(ledger, pin)
+    if is_exposed and ledger.list_ssh_authorities():
+        yield from _iter_ssh_login_steps(ledger, pin)
+    yield from _iter_manual_steps(theft, Step.COMMANDS, Step.DATABASE)
+    if is_exposed:
+        yield from _iter_rollover_steps(health, theft, at)
+        return
+    if not _has_new_totp_key(ledger, pin):
+        yield (
+            "replace the key behind the enrollment codes: certmesh enrollment rotate-totp, "
+            f"on {health.node.host}"
+        )
+    yield from _iter_old_ssh_ca_steps(ledger, theft)
+    yield from _iter_manual_steps(theft, Step.CLIENTS, Step.EXTERNAL_ROOT, Step.SSH, Step.ALERTS)
+    rollover = health.node.rollover()
+    if rollover is not None and theft.exposes(ledger, rollover.retiring_pin):
+        yield _describe_retirement(health, rollover, at)
+    yield from map(_describe_manual_step, theft.reviews)
+    yield from _iter_slot_steps(health, theft, pin)
+
+
+def _iter_manual_steps(theft: Theft, *steps: Step) -> Iterator[str]:
+    for step in steps:
+        rows = (row for row in theft.reviews if theft_reviews.get_step(row) == step)
+        yield from map(_describe_manual_step, rows)
+
+
+def _describe_manual_step(row: ConflictReviewRow) -> str:
+    return f"{row.lost}; when that is done: certmesh review close {short_id(row.review_id)}"
+
+
+def _iter_ssh_login_steps(ledger: Ledger, pin: str) -> Iterator[str]:
+    if not is_ssh_ca_key_revoked(ledger, pin, "user"):
+        yield (
+            "make sure that you can reach each host without an SSH certificate, and then stop all "
+            "certificate logins: certmesh ssh revoke-ca --current"
+        )
+
+
+def _iter_old_ssh_ca_steps(ledger: Ledger, theft: Theft) -> Iterator[str]:
+    for pin in ledger.list_ssh_authorities():
+        # `ssh revoke-ca` revokes a host CA key only together with its user CA key.
+        if theft.exposes(ledger, pin) and not is_ssh_ca_key_revoked(ledger, pin, "host"):
+            yield (
+                "sign people's SSH keys again, wait until the hosts have renewed, and then revoke "
+                "the old SSH CA: certmesh ssh revoke-ca"
+            )
+
+
+def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[str]:
+    """Yield the steps that lead to a signing CA whose key the thief cannot have."""
+    host, rollover = health.node.host, health.node.rollover()
+    if health.authority.keys.issuer is None:
+        yield f"unlock the CA key: certmesh ca unlock, on {host}"
+    try:
+        health.node.require_no_other_primary_possible(at.now_ms)
+    except WithheldError as error:
+        yield f"on {host}, {error.hint}"
+    if rollover is None:
+        # The passphrase that starts the rollover protects the new root key.
+        if report := report_slots(health):
+            yield from _iter_passphrase_steps(host, report, theft)
+        yield (
+            "create a new CA, and create no invites until it signs: certmesh ca rollover start, "
+            f"on {host}"
+        )
+    elif rollover.phase == "switched":
+        waiting = _describe_retirement(health, rollover, at)
+        yield f"the thief has the new CA too, so another rollover must follow this one; {waiting}"
+    elif theft.exposes(health.ledger, rollover.pin):
+        yield f"the thief may have the next CA's key too: certmesh ca rollover abort, on {host}"
+    elif not has_ca_key(health.authority, rollover.pin):
+        yield f"{host} lacks the next CA's key: certmesh ca rollover abort, on {host}"
+    else:
+        yield _describe_switch(health, rollover, at)
+
+
+def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> str:
+    authority, node = health.authority, health.node
+    readiness = rollover_readiness.compute_rollover_readiness(authority, rollover, at.now)
+    if advice := ssh_rollover.format_host_advice(authority, rollover, readiness):
+        return advice
+    waiting = {
+        *readiness.online_not_ready,
+        *rollover_readiness.list_standbys_without_next_ca_key(authority, rollover),
+        *ssh_rollover.list_offline_without_next_ca(node, rollover, readiness, at.now),
+    }
+    if waiting:
+        hosts = abbreviate_list(sorted(waiting), HOSTS_LISTED_MAX)
+        return f"wait for the new CA to reach {hosts}: certmesh ca rollover status"
+    return (
+        "give the new CA to clients without a node, and then let it sign: "
+        f"certmesh ca rollover finish, on {node.host}"
+    )
+
+
+def _describe_retirement(health: HealthState, rollover: RolloverRow, at: Moment) -> str:
+    why = rollover_readiness.explain_why_old_ca_is_not_retired(health.authority, rollover, at.now)
+    return f"{why}; re-enroll any host that stays on this list: certmesh ca rollover status"
+
+
+def _has_new_totp_key(ledger: Ledger, pin: str) -> bool:
+    """A key from before the switch, or from a merge, may be under the stolen wrapping key."""
+    rollover, change = ledger.find_rollover_by_new_root_pin(pin), ledger.find_last_totp_change()
+    if rollover is None or change is None or change.stamp != change.local_stamp:
+        return False
+    is_new = isinstance(change.fact, TOTPRotated) and not change.fact.resealed
+    return is_new and change.stamp.sequence > rollover.switched_sequence
+
+
+def _iter_slot_steps(health: HealthState, theft: Theft, pin: str) -> Iterator[str]:
+    reports = {probe.host: probe.slots for probe in health.node.mesh_view.probe_results}
+    reports[health.node.host] = report_slots(health)
+    for host in (holder.host for holder in health.ledger.list_ca_key_holders()):
+        report = reports.get(host)
+        if report is None or report.pin != pin:
+            yield (
+                f"start or upgrade {host}, which has not reported how it unlocks the new CA key; "
+                f"if it is gone: certmesh standby remove {host}"
+            )
+            continue
+        yield from _iter_passphrase_steps(host, report, theft)
+        for slot in report.slots:
+            if slot.uses_old_key:
+                peer = f" --peer {slot.peer}" if slot.peer else ""
+                yield (
+                    f"replace a slot that still uses the stolen wrapping key: certmesh ca slot "
+                    f"remove {slot.slot_id}, then certmesh ca slot add {slot.kind}{peer}, on {host}"
+                )
+
+
+def _iter_passphrase_steps(host: str, report: SlotReport, theft: Theft) -> Iterator[str]:
+    slots = [slot for slot in report.slots if slot.kind == "passphrase"]
+    exposed = [slot for slot in slots if slot.uses_old_key or slot.created_at <= theft.cut_off_at]
+    if exposed == slots:
+        yield (
+            "set a passphrase that was not in use before the theft: "
+            f"certmesh ca slot add passphrase, on {host}"
+        )
+    for slot in exposed:
+        yield (
+            "store the new passphrase safely, and then use it to remove an old one: "
+            f"certmesh ca slot remove {slot.slot_id}, on {host}"
+        )
