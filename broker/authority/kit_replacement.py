@@ -22,7 +22,7 @@ from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.caller import Caller, DeferredReply
 from broker.core.handler import handler
-from broker.display.root_key import SHARE_COMMAND, advise
+from broker.display.root_key import KIT_LACKS_KEY
 from broker.ledger.rows import MeshRow
 from broker.node import standby_levels
 from broker.pki import recovery_kit as kit_format
@@ -158,7 +158,7 @@ def _complete(
     authority: AuthorityState, proposal: str, batch: Batch, change: KeySlotChange, outcome: object
 ) -> None:
     assert isinstance(outcome, _Replacement)
-    note = "" if outcome.has_root_key else _describe_missing_root_key(authority, outcome.fact.pin)
+    note = "" if outcome.has_root_key else f"{KIT_LACKS_KEY}: {root_key.advise_new_kit(authority)}"
     reply = NewKitReply(format_kit_id(outcome.fact.recovery_key), outcome.slot_id, proposal, note)
     if proposal:
         key_changes.finish(authority, batch, change, reply)
@@ -176,17 +176,3 @@ def _complete(
     batch.after_commit.append(
         lambda: sync_trusted_roots_and_notify_workers(authority, batch, boottime_ms(), batch.now)
     )
-
-
-def _describe_missing_root_key(authority: AuthorityState, pin: str) -> str:
-    if host := root_key.find_host(authority):
-        remedy = f"to add it, run {SHARE_COMMAND}, on {host}"
-    elif not authority.ledger.list_shared_root_keys(pin):
-        remedy = advise("", "undecided")
-    else:
-        remedy = (
-            f"if the host that created the CA returns, run {SHARE_COMMAND} there; "
-            "if you find the old kit, repeat this command with --kit-file and --passphrase-file; "
-            "otherwise adding a domain will need a rollover"
-        )
-    return f"the new kit restores backups, but does not open the root key; {remedy}"

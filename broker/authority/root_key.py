@@ -6,6 +6,8 @@ opens it. If it is shared, every key holder also has a copy in the journal that 
 A change of role erases neither. Only an operator does; see `broker.authority.root_key_access`.
 """
 
+from collections.abc import Iterator
+
 import msgspec
 
 from broker import errors
@@ -26,6 +28,7 @@ from broker.wire import facts
 from broker.wire.base import Ack
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.ids import Service
+from broker.wire.problems import HealthProblem, ProblemCode
 from broker.wire.reasons import Reason
 from broker.wire.root_key import DeclineRootKey, RootKeySharing, ShareRootKey
 
@@ -62,6 +65,8 @@ def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool)
     """Return the copies, or raise `NotFoundError` if the caller's kind of secret opens none."""
     copies, sharing = find_copies(authority, vault), get_sharing(authority)
     host, here = find_host(authority), authority.node.host
+    if _is_shared_for_old_kit_only(authority) and (has_kit or not host):
+        raise errors.NotFoundError(text.KIT_LACKS_KEY, hint=advise_new_kit(authority))
     opens_with_kit = sharing == "shared" or copies.local is not None
     if host == here or (opens_with_kit and has_kit):
         return copies
@@ -148,9 +153,34 @@ def format_reminder(authority: AuthorityState) -> str:
     if sharing not in {"undecided", "declined"}:
         return ""
     host = find_host(authority)
+    if _is_shared_for_old_kit_only(authority):
+        return "" if host else f"{text.KIT_LACKS_KEY}; {advise_new_kit(authority)}"
     if host and (sharing == "declined" or len(authority.ledger.list_ca_key_holders()) == 1):
         return ""
     return text.format_reminder(host, sharing)
+
+
+def iter_problems(authority: AuthorityState) -> Iterator[HealthProblem]:
+    """Warn of a new kit that lacks the root key, while a key holder can still supply it."""
+    if _is_shared_for_old_kit_only(authority) and find_host(authority):
+        remedy = advise_new_kit(authority)
+        yield HealthProblem(ProblemCode.KIT_LACKS_ROOT_KEY, text.KIT_LACKS_KEY, remedy=remedy)
+
+
+def advise_new_kit(authority: AuthorityState) -> str:
+    """Return how to give the root key to a kit that was made without it."""
+    if host := find_host(authority):
+        return f"{text.SHARE_COMMAND}, on {host}"
+    if (mesh := authority.node.get_mesh_row()) and authority.ledger.list_shared_root_keys(mesh.pin):
+        return text.USE_OLD_KIT
+    return text.advise("", "undecided")
+
+
+def _is_shared_for_old_kit_only(authority: AuthorityState) -> bool:
+    ledger, mesh = authority.ledger, authority.node.get_mesh_row()
+    if mesh is None or not ledger.get_replacement_kit() or ledger.get_shared_root_key(mesh.pin):
+        return False
+    return bool(ledger.list_shared_root_keys(mesh.pin))
 
 
 def _follows_another_primary(authority: AuthorityState) -> bool:

@@ -4,6 +4,11 @@ from broker.wire.root_key import RootKeySharing
 
 NEED = "adding a domain or renewing the CA needs it"
 SHARE_COMMAND = "certmesh ca share-root-key"
+KIT_LACKS_KEY = "the new recovery kit does not open the root key, which adding a domain needs"
+USE_OLD_KIT = (
+    "make another kit from the old one: certmesh ca slot add recovery --kit --passphrase-file -; "
+    "if the old kit is lost, start the host that created the CA, or else plan a rollover"
+)
 ADD_PASSPHRASE = "to let the passphrase open it: certmesh ca root-key add-passphrase"
 
 

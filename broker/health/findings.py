@@ -6,7 +6,7 @@ bounded index scan, so the cost does not grow with the size of the mesh.
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from broker.authority import shared_names, unlock
+from broker.authority import root_key, shared_names, unlock
 from broker.authority.revocation_limits import iter_limit_warnings
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Moment
@@ -83,12 +83,14 @@ def collect(
     warnings.extend(services.iter_problems(health.node, overview, at.now))
     if removal.is_removed(health.node):
         return list(removal.iter_relevant(warnings))
-    warnings.extend(theft.iter_problems(health, at))
+    if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover
+        warnings = [p for p in warnings if p.code != ProblemCode.CA_ROLLOVER_UNFINISHED] + stolen
     if health.node.role == "primary":
         warnings.extend(hosts.iter_problems(health, at.now))
         warnings.extend(iter_ocsp_warnings(health.roster, at))
         unenforced = iter_enforcement_warnings(health.roster, at)
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
+        warnings.extend(root_key.iter_problems(health.authority))
         warnings.extend(shared_names.iter_warnings(health.node))
         for member in certificates.iter_suspects(health, at.now):
             warnings.extend(certificates.iter_of_host(health, member, at.now))

@@ -207,7 +207,8 @@ def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> 
         hosts = abbreviate_list(sorted(waiting), HOSTS_LISTED_MAX)
         return f"wait for the new CA to reach {hosts}: certmesh ca rollover status"
     return (
-        "give the new CA to clients without a node, and then let it sign: "
+        "give the new root to clients without a node (certmesh ca export --next), and then"
+        " let it sign: "
         f"certmesh ca rollover finish, on {node.host}"
     )
 

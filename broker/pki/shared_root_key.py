@@ -94,6 +94,8 @@ def unlock(sealed: seal_format.SealedKeys, secret: bytes) -> seal_format.Decrypt
     except BadPassphraseError as error:
         kit_id = format_kit_id(recovery_kit.derive_recovery_public_key(secret))
         hint = f"you gave kit {kit_id}; use the one that the CA has now: certmesh ca show"
+        if not sealed.list_key_slots_of_kinds("recovery"):
+            hint = "this host has no recovery slot, so use the passphrase"
         raise BadPassphraseError(error.detail, hint=hint) from None
 
 

@@ -18,7 +18,7 @@ from broker.pki.recovery_kit import format_recovery_secret, parse_recovery_secre
 from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import ListBackups, TakeBackup
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
-from broker.wire.recovery_kit import ReplaceKit
+from broker.wire.recovery_kit import ReplaceKit, SetRootKeyAccess
 from broker.wire.rollover import StartRollover
 from broker.wire.root_key import SealRootKeyParams, ShareRootKey
 from tests.support.mesh import backup_helpers, key_slot_helpers
@@ -83,6 +83,10 @@ def assert_switched(node, old, new):
         restore(node, file, old)
     with pytest.raises(errors.BadPassphraseError):
         open_root_key(node, old)
+
+
+def list_remedies(node):
+    return {problem.code: problem.remedy for problem in status(node).problems}
 
 
 def assert_backups_fail(node, remedy):
@@ -212,7 +216,7 @@ def test_kit_made_without_the_root_key_gets_it_later(mesh, old, repair):
     assert "share-root-key, on atlas" in send(birch.broker, ReplaceKit(SECRET)).root_key_note
     new = replace_kit(birch.broker)
     mesh.run(3_000)
-    assert "share-root-key, on atlas" in status(birch).root_key_note
+    assert "share-root-key, on atlas" in list_remedies(birch)["kit.lacks_root_key"]
     assert not restore(birch, back_up(birch), new).has_root_key
     if repair == "founder":
         copy = seal_root_key(atlas.broker.paths, SealRootKeyParams(new, passphrase=PASSPHRASE))
@@ -222,6 +226,15 @@ def test_kit_made_without_the_root_key_gets_it_later(mesh, old, repair):
     mesh.run(3_000)
     for node in (atlas, birch):
         assert_switched(node, old, new)
+
+
+def test_status_names_the_old_kit_if_only_that_opens_the_root_key(mesh, old):
+    atlas = mesh["atlas"]
+    send(atlas.broker, SetRootKeyAccess(old, erase=True))
+    new = replace_kit(atlas.broker)
+    assert "ca slot add recovery --kit" in status(atlas).root_key_note
+    assert_switched(atlas, new, replace_kit(atlas.broker, kit=old))
+    assert not status(atlas).root_key_note
 
 
 @pytest.mark.parametrize("on_both_sides", [False, True])

@@ -166,7 +166,7 @@ def renew(ctx: CLIContext, *, passphrase_file: str | None, kit_file: str | None)
     """Renew the intermediate CA certificate.
 
     The root stays the same, so clients need no changes. This needs the root key, which the
-    passphrase opens on the first primary until a takeover, and the recovery kit on any key holder.
+    passphrase opens on the host that created the CA, and the recovery kit on any key holder.
     """
     passphrase, kit = root_key.read_secrets(ctx, passphrase_file, kit_file)
     api = ctx.create_api_client(UNLOCK_TIMEOUT_MS)
@@ -179,8 +179,8 @@ def renew(ctx: CLIContext, *, passphrase_file: str | None, kit_file: str | None)
     )
     if view.issuing_not_after >= view.root_not_after:
         ctx.screen.print_note(
-            "the root expires on the same date; one year before that, run: certmesh ca "
-            "rollover start"
+            "the root expires on the same date, so a renewal cannot extend it further; one year "
+            "before that, run: certmesh ca rollover start"
         )
 
 

@@ -61,6 +61,8 @@ def _hand_over(ctx: CLIContext, proposal: NewKitReply, path: str) -> None:
     ca = api.call(GetCAInfo())
     if proposal.root_key_note:
         ctx.screen.warn(ProblemCode.KIT_LACKS_ROOT_KEY, proposal.root_key_note)
+        if ctx.is_interactive:
+            ctx.confirm("Make the new kit now, and add the root key afterward?")
     if path:
         host = api.call(GetNode()).host
         kit = recovery_kit.Kit(ca.mesh_name, host, ca.pin, proposal.kit_id, proposal.secret)
@@ -86,6 +88,7 @@ def _print_result(ctx: CLIContext, kit: NewKitReply, path: str) -> None:
     else:
         saved = f", which is in {path}" if path else ""
         ctx.screen.line(f"new backups need recovery kit {kit.kit_id}{saved}")
-        ctx.screen.print_note("copy a new backup off this host: certmesh backup create -o FILE")
+        first = "once the kit opens the root key, " if kit.root_key_note else ""
+        ctx.screen.print_note(first + root_key.BACKUP_NOTE)
         ctx.screen.print_note(LEAK_NOTE)
     enforcement.warn_unless_replicated(ctx, "the new kit", "replace the kit again")

@@ -48,7 +48,7 @@ def reissue(
 
     Adds the domains and networks to both the intermediate certificate and the policy. The root
     stays the same, so clients need no changes. This needs the root key, which the passphrase opens
-    on the first primary until a takeover, and the recovery kit on any key holder.
+    on the host that created the CA, and the recovery kit on any key holder.
     """
     api = ctx.create_api_client(TIMEOUT_MS)
     before = api.call(GetCAInfo())

@@ -22,6 +22,8 @@ from broker.wire.recovery_kit import SetRootKeyAccess
 CHANGE_TIMEOUT_MS = 60_000
 """Allows for several key derivations on a slow board, plus a call to the peer for a peer slot."""
 
+BACKUP_NOTE = "copy a new backup off this host: certmesh backup create -o FILE"
+
 kit_option = click.option(
     "--kit-file",
     metavar="PATH|-",
@@ -111,6 +113,8 @@ def share_root_key(
         ctx.screen.print_json("ca-share-root-key", fields | {"changed": done is not None})
     else:
         ctx.screen.line(f"the root key is {text.describe(host, sharing)}")
+    if done is not None and not decline:
+        ctx.screen.print_note(BACKUP_NOTE)
 
 
 def _seal(

@@ -48,8 +48,8 @@ secret
 What it is
     With this page and a backup file, you can restore the CA on a new machine, even without the
     passphrase. Anyone who has this page and the disk of a CA host can do the same. Store it in a
-    safe place, separately from the backups. The secret also opens the root key on any CA host,
-    for `certmesh ca renew` and `certmesh ca reissue`.
+    safe place, separately from the backups. `certmesh ca show` says whether the secret also opens
+    the root key, for `certmesh ca renew` and `certmesh ca reissue`.
 
     If you lose the passphrase:  certmesh ca slot add passphrase --kit
     To replace this kit:         certmesh ca slot add recovery
