@@ -23,7 +23,6 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller, DeferredReply
 from broker.core.handler import handler
 from broker.display.root_key import KIT_LACKS_KEY
-from broker.ledger.rows import MeshRow
 from broker.node import standby_levels
 from broker.pki import recovery_kit as kit_format
 from broker.pki import recovery_slots, shared_root_key
@@ -59,7 +58,7 @@ def replace_kit(
     """
     if (deferred := key_changes.defer_if_retry(authority, caller, request.operator)) is not None:
         return deferred
-    mesh = _require_allowed(authority)
+    mesh = authority.node.require_key_holder_role()
     if not request.passphrase and not request.kit:
         raise errors.MalformedMessageError("the request has neither a passphrase nor a kit")
     if request.new_kit:
@@ -73,6 +72,7 @@ def replace_kit(
     slot = recovery_slots.find(vault.sealed, recovery_key)
     if recovery_key == mesh.recovery_key and slot is not None:
         return NewKitReply(format_kit_id(recovery_key), slot.slot_id)  # the first reply was lost
+    _require_allowed(authority)
     if recovery_key == mesh.recovery_key or recovery_kit.is_revoked(authority.node, recovery_key):
         raise errors.ConflictError(
             f"recovery kit {format_kit_id(recovery_key)} has been used before",
@@ -90,9 +90,9 @@ def replace_kit(
     return key_changes.start(authority, caller, request.operator, job, on_result)
 
 
-def _require_allowed(authority: AuthorityState) -> MeshRow:
+def _require_allowed(authority: AuthorityState) -> None:
     node = authority.node
-    mesh = node.require_active_primary_role()
+    node.require_active_primary_role()
     node.require_no_other_primary_possible(boottime_ms())
     if (rollover := node.rollover()) is not None and rollover.phase == "trusting":
         raise errors.ConflictError(
@@ -102,7 +102,6 @@ def _require_allowed(authority: AuthorityState) -> MeshRow:
             reason=Reason.ROLLOVER_IN_PROGRESS,
         )
     standby_levels.require_support(node, "a new recovery kit", CURRENT_LEVEL)
-    return mesh
 
 
 def _prepare(

@@ -170,7 +170,7 @@ def iter_problems(authority: AuthorityState) -> Iterator[HealthProblem]:
 def advise_new_kit(authority: AuthorityState) -> str:
     """Return how to give the root key to a kit that was made without it."""
     if host := find_host(authority):
-        return f"{text.SHARE_COMMAND}, on {host}"
+        return f"with the new kit and the passphrase, run {text.SHARE_COMMAND}, on {host}"
     if (mesh := authority.node.get_mesh_row()) and authority.ledger.list_shared_root_keys(mesh.pin):
         return text.USE_OLD_KIT
     return text.advise("", "undecided")

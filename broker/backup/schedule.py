@@ -53,12 +53,14 @@ class LastScheduledBackup(Body, frozen=True):
     """The newest backup in the configured directory, which determines when the next is due.
 
     `trusted` holds the root fingerprints of the CAs that were trusted when the backup started. It
-    is empty if an older version wrote the record, and so is `kit_id`.
+    is empty if an older version wrote the record, and so is `kit_id`. `predates_sharing` means that
+    the journal had no copy of the root key for that kit.
     """
 
     at: UnixSeconds
     trusted: tuple[Hex, ...] = ()
     kit_id: Text = ""
+    predates_sharing: bool = False
 
 
 class LastBackup(Body, frozen=True):
@@ -74,11 +76,14 @@ class LastBackup(Body, frozen=True):
     trusted: tuple[Hex, ...] = ()
     scheduled: LastScheduledBackup | None = None
     kit_id: Text = ""
+    predates_sharing: bool = False
 
     @property
     def last_scheduled_backup(self) -> LastScheduledBackup:
         """The newest backup in the configured directory."""
-        return self.scheduled or LastScheduledBackup(self.at, self.trusted, self.kit_id)
+        return self.scheduled or LastScheduledBackup(
+            self.at, self.trusted, self.kit_id, self.predates_sharing
+        )
 
 
 class CompletedBackup(NamedTuple):
@@ -197,6 +202,7 @@ def start_backup_in_background(
         actor,
         done,
         has_custom_path=target is not None,
+        predates_sharing=not _is_root_key_shared(backups),
     )
     backups.core.background.run_in_dedicated_thread(
         lambda: make(file.BackupParams(str(path), UnixSeconds(0) if target else now)),
@@ -211,6 +217,7 @@ class _BackupJob(NamedTuple):
     actor: str
     done: BackupCallback
     has_custom_path: bool
+    predates_sharing: bool
 
 
 def _sign_staged_backup(
@@ -251,7 +258,14 @@ def _record_completed_backup(
     backups.progress.running, backups.progress.failure = False, ""
     line = outcome.line
     log(EventName.BACKUP_CREATED, path=line.path, bytes=line.size_bytes, digest=line.digest)
-    last = LastBackup(line.created_at, line.path, line.digest, job.trusted, kit_id=line.kit_id)
+    last = LastBackup(
+        line.created_at,
+        line.path,
+        line.digest,
+        job.trusted,
+        kit_id=line.kit_id,
+        predates_sharing=job.predates_sharing,
+    )
     if job.has_custom_path:
         previous = _load_last_backup(backups)
         scheduled = (
@@ -308,7 +322,14 @@ def _backup_contains_inactive_ca(backups: BackupState, last: LastBackup) -> bool
 
 
 def _have_keys_changed_since(backups: BackupState, last: LastScheduledBackup) -> bool:
+    if last.predates_sharing and _is_root_key_shared(backups):
+        return True
     return _is_kit_replaced(backups, last.kit_id) or _have_trusted_cas_changed_since(backups, last)
+
+
+def _is_root_key_shared(backups: BackupState) -> bool:
+    mesh = backups.node.get_mesh_row()
+    return mesh is not None and bool(backups.ledger.get_shared_root_key(mesh.pin))
 
 
 def get_kit_id(backups: BackupState) -> str:

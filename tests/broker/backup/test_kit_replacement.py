@@ -29,6 +29,7 @@ from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.recovery_kits import replace_kit, send
 from tests.support.mesh.rollover_steps import start_rollover, wait_until_rollover_can_finish
 from tests.support.mesh.storage_failure_helpers import simulate_full_disk, status
+from tests.support.mesh.unshared_root_key import unshared_root_key
 from tests.support.polling import eventually
 
 pytestmark = pytest.mark.long
@@ -125,8 +126,8 @@ def test_retry_succeeds_but_a_replaced_kit_never_returns(mesh, old):
     atlas = mesh["atlas"]
     new = replace_kit(atlas.broker, "", old)
     atlas.restart()
-    mesh.run(5_000)
     assert send(atlas.broker, ReplaceKit(kit=old, new_kit=new)).kit_id
+    mesh.run(5_000)
     with pytest.raises(errors.ConflictError):
         send(atlas.broker, ReplaceKit(SECRET, new_kit=old))
 
@@ -190,6 +191,18 @@ def test_new_kit_makes_a_backup_due_and_discards_one_in_progress(make_mesh):
     assert [reply.code for reply in backup_helpers.collect_deferred_replies(atlas)] == ["busy"]
     assert list(first.parent.iterdir()) == [first]
     assert schedule.get_next_backup_time(backups, wall_clock_s()) == wall_clock_s()
+
+
+def test_sharing_the_root_key_makes_a_backup_due(make_mesh):
+    with unshared_root_key():
+        node = make_mesh(backup={"every": "1d"})["atlas"]
+    atlas, now = node.broker, wall_clock_s()
+    back_up(node)
+    assert schedule.get_next_backup_time(atlas.subsystems.backups, now) > now
+    send(
+        atlas, ShareRootKey(seal_root_key(atlas.paths, SealRootKeyParams(atlas.creation.recovery)))
+    )
+    assert schedule.get_next_backup_time(atlas.subsystems.backups, now) == now
 
 
 def test_later_standby_gets_only_the_newest_kit(mesh):
