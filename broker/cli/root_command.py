@@ -54,7 +54,10 @@ _COMMANDS_BY_TASK = {
         "standby": ("recovery.standby:standby", "Manage hot standbys and failover."),
         "backup": ("recovery.backup:backup", "Create, list, verify and restore CA backups."),
         "drill": ("recovery.drill:drill", "Test failure recovery on a copy of the node's data."),
-        "review": ("members.review:review", "Review the results of a merge, restore or rollback."),
+        "review": (
+            "members.review:review",
+            "Review the results of a merge, restore, rollback or theft.",
+        ),
         "worker": ("members.worker:worker", "Manage remote renewal workers."),
     },
     "Monitor and troubleshoot": {

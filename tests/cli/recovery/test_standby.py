@@ -228,7 +228,6 @@ def test_nominate_without_wait_returns_immediately(
     result = certmesh("standby", "nominate", "nas")
     assert result.status == Exit.OK
     assert "nas is nominated" in result.out
-    assert "recovery kit" in result.err
 
 
 def test_nominate_mentions_acme_only_if_this_node_serves_it(

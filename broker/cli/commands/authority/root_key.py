@@ -176,7 +176,8 @@ def remove_passphrase(ctx: CLIContext, *, kit_file: str | None) -> None:
 def _set_access(ctx: CLIContext, request: SetRootKeyAccess) -> None:
     reply = ctx.create_api_client(CHANGE_TIMEOUT_MS).call(request)
     if ctx.json:
-        ctx.screen.print_json("ca-root-key", to_json_value(reply))
+        name = "ca-root-key-remove-passphrase" if request.erase else "ca-root-key-add-passphrase"
+        ctx.screen.print_json(name, to_json_value(reply))
         return
     secret = "the passphrase" if reply.opens_with_passphrase else "only the recovery kit"
     unchanged = "" if reply.changed else "; nothing was changed"
