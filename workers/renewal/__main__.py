@@ -17,7 +17,7 @@ def main() -> int:
     """Run the renewal loop or one of the `--test-*` modes, and return the exit status."""
     argv = sys.argv[1:]
     if TEST_LISTS in argv:
-        from workers.renewal import crl_check  # noqa: PLC0415 (saves memory)
+        from workers.renewal.services import crl_check  # noqa: PLC0415 (saves memory)
 
         argv.remove(TEST_LISTS)
         return run_process(crl_check.report_each_service, [*argv, FOREGROUND])

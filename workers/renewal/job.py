@@ -36,7 +36,7 @@ from workers.renewal.key_proof import sign_csr_ownership_proof
 from workers.renewal.lease_renewer import LeaseRenewer
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
-from workers.renewal.service_certs import SOON_MS, ServiceCertManager
+from workers.renewal.services.manager import SOON_MS, ServiceCertManager
 from workers.shared.certificates.crl_lookup import (
     CRL_FILE,
     RevokedSerials,

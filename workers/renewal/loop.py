@@ -33,7 +33,7 @@ from workers.renewal.logic import (
     RETRY_DELAY_MS,
     clamp_poll_interval_ms,
 )
-from workers.renewal.site_monitor import SiteMonitor
+from workers.renewal.services.site_monitor import SiteMonitor
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError

@@ -5,7 +5,7 @@ import shlex
 import msgspec
 import pytest
 
-from broker.cli.commands.certificates import presets
+from broker.cli.commands.certificates.services import presets
 from broker.deploy import commands, helper, programs
 from broker.deploy.messages import Destination
 from broker.deploy.units import ReloadError

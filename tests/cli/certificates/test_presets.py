@@ -8,7 +8,7 @@ from ipaddress import ip_address
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates import presets
+from broker.cli.commands.certificates.services import presets
 from broker.deploy.service import ServiceCertificateConfig
 from broker.host import distro, listeners
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import click
 import pytest
 
-from broker.cli.commands.certificates.service_changes import require_known_sites
+from broker.cli.commands.certificates.services.changes import require_known_sites
 from broker.deploy.service import ServiceCertificateConfig
 
 KNOWN = ("443", "8443", "wiki.lan:443", "new.lan:443", "certmesh-probe.apps.lan:8443")

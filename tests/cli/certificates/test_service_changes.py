@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates import service_usage
-from broker.cli.commands.certificates.service_certs import ServiceFiles
+from broker.cli.commands.certificates.services import usage
+from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
 from broker.deploy.service import read_config
 from broker.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
@@ -100,7 +100,7 @@ def test_repeat_without_options_asks_or_keeps_probing(
 )
 @pytest.mark.usefixtures("member")
 def test_remove_keeps_files_in_use(certmesh, home, monkeypatch, name, line, is_kept):
-    monkeypatch.setattr(service_usage, "CONFIG_ROOT", home / "etc")
+    monkeypatch.setattr(usage, "CONFIG_ROOT", home / "etc")
     (site := home / "etc" / name).parent.mkdir(parents=True)
     site.write_text(line.format(home / "tls"))
     certmesh(*ADD, "--to", str(home / "tls"))

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates import shared_port
+from broker.cli.commands.certificates.services import shared_port
 from broker.display import proxy_configs
 from broker.host import listeners
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem

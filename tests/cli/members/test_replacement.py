@@ -5,7 +5,7 @@ import shlex
 
 import pytest
 
-from broker.cli.commands.certificates.service_add import add
+from broker.cli.commands.certificates.services.add import add
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig
 from broker.runtime.exit_codes import Exit

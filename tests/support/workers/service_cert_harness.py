@@ -27,7 +27,7 @@ from broker.wire.guests import RenewServiceBody
 from tests.support.cli.sample_views import membership
 from tests.support.pki.factories import create_test_ca, make_issuer_for_ca
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.service_certs import ServiceCertManager
+from workers.renewal.services.manager import ServiceCertManager
 
 DAY_S = 86_400
 

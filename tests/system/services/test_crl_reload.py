@@ -25,7 +25,7 @@ from tests.support.services.third_party_programs import (
     wait_for_port,
 )
 from tests.system.services.mesh import Node, write_nginx_config
-from workers.renewal.crl_check import probe_service_with_client_cert
+from workers.renewal.services.crl_check import probe_service_with_client_cert
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh]
 

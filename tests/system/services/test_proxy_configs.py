@@ -9,7 +9,7 @@ import requests
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.cli.commands.certificates import shared_port
+from broker.cli.commands.certificates.services import shared_port
 from broker.display import proxy_configs
 from broker.host import listeners
 from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate

@@ -31,7 +31,7 @@ from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.rollover_mesh import RolloverMesh
 from workers.renewal import ssh_host
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.service_certs import ServiceCertManager
+from workers.renewal.services.manager import ServiceCertManager
 from workers.roster_sync.crl import write_ca_and_crl_pem_files
 
 KINDS = {"host", "service", "ssh"}

@@ -8,8 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.polling import eventually
-from workers.renewal import crl_check, logic
-from workers.renewal.crl_verifier import CRLVerifier
+from workers.renewal import logic
+from workers.renewal.services import crl_check
+from workers.renewal.services.crl_verifier import CRLVerifier
 
 REVOKED = f"403 Forbidden\r\n{logic.VERDICT_HEADER}: revoked\r\n"
 

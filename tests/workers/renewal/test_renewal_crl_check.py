@@ -13,8 +13,8 @@ from broker.settings.probe_target import TLSProbeTarget
 from broker.wire.console_api import CRLState
 from tests.support.ports import reserve_ports
 from tests.support.workers.small_ca import SmallCA
-from workers.renewal.crl_check import probe_service_with_client_cert
 from workers.renewal.logic import REFUSED, SILENT, UNREACHABLE, infer_crl_loaded_by_service
+from workers.renewal.services.crl_check import probe_service_with_client_cert
 
 OK, BAD = "HTTP/1.1 200", "HTTP/1.1 400"
 

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from broker.cli.commands.certificates import service_container
+from broker.cli.commands.certificates.services import container as service_container
 from broker.cli.doctor.runner import CHECKS
 from broker.deploy import commands, containers, units
 from broker.deploy.containers import Container, Mount, State

@@ -9,7 +9,7 @@ from broker.deploy.service import ServiceCertificateConfig
 from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.runtime.metrics import MetricsRecorder
 from broker.settings.sections import Settings
-from workers.renewal.service_hooks import ServiceHooks, SharedReloads
+from workers.renewal.services.hooks import ServiceHooks, SharedReloads
 
 OTHER_UID = 65_534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create another's files")

@@ -8,10 +8,11 @@ from cryptography import x509
 from broker.clock import boottime_ms
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
-from workers.renewal import probe, service_certs
+from workers.renewal import probe
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.logic import ServedCertificate
 from workers.renewal.probe_policy import BOOT_MS, CHECK_INTERVAL_MS
+from workers.renewal.services import manager
 
 PORTS = {f"tcp://127.0.0.1:{8440 + n}": f"s{n}" for n in range(10)}
 
@@ -60,7 +61,7 @@ def host(clock, paths, settings, monkeypatch):
 
 @pytest.mark.parametrize("is_timer", [False, True])
 def test_ten_closed_ports_are_reported_within_a_minute(clock, host, monkeypatch, is_timer):
-    monkeypatch.setattr(service_certs, "has_once_flag", lambda: is_timer)
+    monkeypatch.setattr(manager, "has_once_flag", lambda: is_timer)
     stopped_ms, host.back_ms = boottime_ms() - CHECK_INTERVAL_MS, 2**62
     while (delay_ms := host.iterate()) is not None and not is_timer:
         clock.advance(delay_ms)
@@ -70,7 +71,7 @@ def test_ten_closed_ports_are_reported_within_a_minute(clock, host, monkeypatch,
 
 @pytest.mark.parametrize("is_timer", [False, True])
 def test_short_restarts_are_never_reported(clock, host, monkeypatch, is_timer):
-    monkeypatch.setattr(service_certs, "has_once_flag", lambda: is_timer)
+    monkeypatch.setattr(manager, "has_once_flag", lambda: is_timer)
     for _ in range(2):
         host.back_ms = boottime_ms() + 8_000
         while (delay_ms := host.iterate()) is not None:

@@ -21,10 +21,10 @@ from tests.support.workers.service_cert_harness import (
     read_events,
 )
 from tests.support.workers.small_ca import SmallCA
-from workers.renewal import crl_check
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.logic import CRLTest
-from workers.renewal.service_renewal import NO_CRL
+from workers.renewal.services import crl_check
+from workers.renewal.services.renewer import NO_CRL
 
 
 class FakeSystemd:

@@ -9,11 +9,11 @@ import msgspec
 
 from broker import errors
 from broker.cli.api.client import APIClient
-from broker.cli.commands.certificates import service_admin
 from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
-from broker.cli.commands.certificates.service_add import add
-from broker.cli.commands.certificates.service_certs import remove, renew_service
+from broker.cli.commands.certificates.services import admin
+from broker.cli.commands.certificates.services.add import add
+from broker.cli.commands.certificates.services.certs import remove, renew_service
 from broker.cli.context import CLIContext
 from broker.cli.node import certificates
 from broker.cli.options import DURATION, CommandGroup, CommandWithGlobalOptions, pass_session
@@ -40,9 +40,7 @@ EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
 """Exit statuses of `needs-renewal`. They match the step CLI, so its systemd units can be reused."""
 
 
-@click.group(
-    cls=CommandGroup, commands=(add, list_, remove, service_admin.grant, revoke, inspect_file)
-)
+@click.group(cls=CommandGroup, commands=(add, list_, remove, admin.grant, revoke, inspect_file))
 def cert() -> None:
     """Manage the certificates of this host and its services."""
 
@@ -57,7 +55,7 @@ def show(ctx: CLIContext, *, service: str | None) -> int:
     with status 3 if the service needs attention, or the host's certificate is missing or due.
     """
     if service is not None:
-        return service_admin.show(ctx, service)
+        return admin.show(ctx, service)
     view, now = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView), wall_clock_s()
     due = not view.present or (view.renew_at is not None and view.renew_at <= now)
     directory = ctx.paths.certificates / view.host

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.commands import enforcement
-from broker.cli.commands.certificates import service_admin
-from broker.cli.commands.certificates.service_certs import print_service_certificates
+from broker.cli.commands.certificates.services import admin
+from broker.cli.commands.certificates.services.certs import print_service_certificates
 from broker.cli.commands.guests import output
 from broker.cli.commands.members import table
 from broker.cli.context import CLIContext
@@ -59,7 +59,7 @@ def list_(
     if revoked and expired:
         raise click.UsageError("--revoked and --expired cannot be used together")
     if not (everything or revoked or expired or holder):
-        return service_admin.print_all(ctx) if services else print_service_certificates(ctx)
+        return admin.print_all(ctx) if services else print_service_certificates(ctx)
     if services:
         raise click.UsageError("--services cannot be used with other options")
     state = "revoked" if revoked else "expired" if expired else ""
@@ -163,7 +163,7 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
     except StorageError as error:
         service, _, host = target.lower().partition("@")
         if is_dns_name(service) and is_dns_name(host):
-            return service_admin.revoke(
+            return admin.revoke(
                 ctx, target.lower(), reason, compromised=compromised, dry_run=dry_run
             )
         _reject_bare_service(ctx, target)

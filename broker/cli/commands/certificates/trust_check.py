@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from broker.cli.commands.certificates import server_config, shared_port
+from broker.cli.commands.certificates.services import server_config, shared_port
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes

@@ -123,7 +123,7 @@ def _format_service(entry: Deployment, view: StatusView, ctx: CLIContext) -> tup
 
 def _read_local_names(ctx: CLIContext, entry: Deployment) -> tuple[str, ...]:
     """Read a service's names from its certificate, because a member's broker has no grants."""
-    from broker.cli.commands.certificates.service_certs import ServiceFiles  # noqa: PLC0415 (slow import)
+    from broker.cli.commands.certificates.services.certs import ServiceFiles  # noqa: PLC0415 (slow import)
 
     try:
         directory = service_files.find_directory(ctx.paths, entry.host)

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from broker import errors
-from broker.cli.commands.certificates import destination
+from broker.cli.commands.certificates.services import destination
 from broker.cli.commands.node import leave_cleanup
 from broker.cli.commands.node.up import stop_node
 from broker.cli.context import CLIContext

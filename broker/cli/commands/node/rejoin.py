@@ -6,7 +6,7 @@ import shlex
 import msgspec
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates.service_certs import ServiceFiles
+from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.commands.node import leave
 from broker.cli.context import CLIContext
 from broker.deploy.service import (

@@ -17,7 +17,7 @@ from broker.errors import MeshError
 from broker.runtime.paths import Paths
 from broker.wire.node import NodeEndpoint
 from workers.renewal.logic import CRLTest
-from workers.renewal.service_hooks import ServiceHooks
+from workers.renewal.services.hooks import ServiceHooks
 from workers.shared.certificates.store import CertificateStore
 
 FindPrimary = Callable[[], NodeEndpoint | None]
@@ -88,7 +88,7 @@ class CRLVerifier:
             self._hooks.record_tested_while_served(value=self._is_known)
 
     def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
-        from workers.renewal import crl_check  # noqa: PLC0415 (saves memory until it is needed)
+        from workers.renewal.services import crl_check  # noqa: PLC0415 (saves memory until it is needed)
 
         hooks, last, (loaded, current) = self._hooks, self._hooks.crl_test, self._versions
         with suppress(MeshError, OSError):

@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterable
 
-from broker.cli.commands.certificates import destination, presets, service_certs
+from broker.cli.commands.certificates.services import certs, destination, presets
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.service import unit_warnings
@@ -22,7 +22,7 @@ def format_repeated_option(option: str, values: Iterable[str]) -> str:
 
 def print_result(
     ctx: CLIContext,
-    service: service_certs.ServiceFiles,
+    service: certs.ServiceFiles,
     config: ServiceCertificateConfig,
     status: ServiceStatus,
     leaf: LeafSummary,
@@ -63,7 +63,7 @@ def print_result(
 
 def warn_about_ineffective_options(
     ctx: CLIContext,
-    service: service_certs.ServiceFiles,
+    service: certs.ServiceFiles,
     config: ServiceCertificateConfig,
     names: tuple[str, ...],
     leaf: LeafSummary,
@@ -117,7 +117,7 @@ def warn_about_copies(
 
 
 def _warn_about_rsa_only_ciphers(
-    ctx: CLIContext, service: service_certs.ServiceFiles, config: ServiceCertificateConfig
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig
 ) -> None:
     from broker.host.tls_probe import lacks_ecdsa_ciphers  # noqa: PLC0415 (`cert list` needs no TLS)
 
@@ -135,7 +135,7 @@ def _warn_about_rsa_only_ciphers(
 
 def print_next_steps(
     ctx: CLIContext,
-    service: service_certs.ServiceFiles,
+    service: certs.ServiceFiles,
     config: ServiceCertificateConfig,
     report: DeploymentReport,
     preset: str | None,

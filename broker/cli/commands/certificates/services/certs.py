@@ -106,7 +106,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
 
     def delete(self, ctx: CLIContext, *, keep_files: bool) -> str:
         """Undo `cert add` on this host. Return the directory whose copies were deleted, or ""."""
-        from broker.cli.commands.certificates import destination  # noqa: PLC0415 (`cert list` is faster without)
+        from broker.cli.commands.certificates.services import destination  # noqa: PLC0415 (`cert list` is faster without)
         from broker.cli.service import polkit  # noqa: PLC0415
 
         config, status = self.read_config(), self.read_status()
@@ -332,11 +332,11 @@ def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]
 
 
 def _find_use(service: ServiceFiles, config: ServiceCertificateConfig) -> str:
-    from broker.cli.commands.certificates import service_usage  # noqa: PLC0415 (`cert list` is faster without)
+    from broker.cli.commands.certificates.services import usage  # noqa: PLC0415 (`cert list` is faster without)
 
     leaf = service.read_leaf()
     name = next(filter(is_dns_name, leaf.names if leaf else ()), "")
-    return service_usage.find_use(config, service.path / "live" / "cert.pem", name)
+    return usage.find_use(config, service.path / "live" / "cert.pem", name)
 
 
 @click.command("remove", cls=CommandWithGlobalOptions)
@@ -355,7 +355,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
 
     A service with the same name on another host is never affected.
     """
-    from broker.cli.commands.certificates import destination  # noqa: PLC0415 (`cert list` is faster without)
+    from broker.cli.commands.certificates.services import destination  # noqa: PLC0415 (`cert list` is faster without)
 
     service = ServiceFiles.open(ctx, ctx.create_api_client(), label)
     if not is_dns_name(label):

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from broker.cli.commands.certificates.presets import Instructions
+from broker.cli.commands.certificates.services.presets import Instructions
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.deploy import containers, programs, units

@@ -37,13 +37,14 @@ from broker.wire.deployments import (
 )
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
-from workers.renewal import helper_client, logic, probe
+from workers.renewal import logic, probe
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.crl_verifier import CRLVerifier, FindPrimary
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy, get_next_check_ms
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
-from workers.renewal.service_hooks import ServiceHooks, SharedReloads, list_units
+from workers.renewal.services import helper_client
+from workers.renewal.services.crl_verifier import CRLVerifier, FindPrimary
+from workers.renewal.services.hooks import ServiceHooks, SharedReloads, list_units
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials, is_serial_revoked
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate

@@ -25,9 +25,10 @@ from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentR
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
-from workers.renewal import probe, service_renewal
-from workers.renewal.crl_verifier import FindPrimary
+from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
+from workers.renewal.services import renewer
+from workers.renewal.services.crl_verifier import FindPrimary
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
@@ -53,10 +54,10 @@ class ServiceCertManager:
     ) -> None:
         self._directory = paths.certificates / service_files.SERVICES_DIR
         store = CertificateStore(paths.certificates, membership.host)
-        self._node = service_renewal.NodeContext(
+        self._node = renewer.NodeContext(
             paths, settings, waiter, meter, load_trusted_roots(membership), store, find_primary
         )
-        self._services: dict[str, tuple[int, service_renewal.ServiceRenewer | None]] = {}
+        self._services: dict[str, tuple[int, renewer.ServiceRenewer | None]] = {}
         self._statuses: dict[str, tuple[int, ServiceStatus]] = {}
         self._watched = (
             *(paths.trust / name for name in service_files.TRUST_FILES),
@@ -68,7 +69,7 @@ class ServiceCertManager:
 
     def maintain(
         self,
-        issue: service_renewal.IssueCertificate,
+        issue: renewer.IssueCertificate,
         fetch_renew_at: Callable[[], float],
         on_change: Callable[[], object] = lambda: None,
     ) -> int | None:
@@ -104,8 +105,8 @@ class ServiceCertManager:
         return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
 
     def _iter_turns(
-        self, services: list[service_renewal.ServiceRenewer]
-    ) -> Iterator[service_renewal.ServiceRenewer]:
+        self, services: list[renewer.ServiceRenewer]
+    ) -> Iterator[renewer.ServiceRenewer]:
         """Yield each service, and on a timer member again while it may be restarting."""
         yield from sorted(services, key=lambda service: service.handled_ms)
         waiter, until_ms = self._node.waiter, boottime_ms() + probe.WAIT_MS
@@ -151,7 +152,7 @@ class ServiceCertManager:
                 detail = f"cannot move the service certificates: {error}"
                 log(EventName.CERTIFICATE_RENEWAL_FAILED, host=host, detail=detail)
 
-    def _load_if_changed(self, label: str) -> service_renewal.ServiceRenewer | None:
+    def _load_if_changed(self, label: str) -> renewer.ServiceRenewer | None:
         """Return a service, reading its file if that has changed. None if it cannot be read."""
         file = f"{self._directory}/{label}.json"
         stamp, known = _get_change_stamp(file), self._services.get(label)
@@ -160,17 +161,17 @@ class ServiceCertManager:
         service = None
         try:
             config = decode_json(Path(file).read_bytes(), ServiceCertificateConfig)
-            service = service_renewal.ServiceRenewer(self._node, self._directory, label, config)
+            service = renewer.ServiceRenewer(self._node, self._directory, label, config)
         except FileNotFoundError:
             pass  # just removed by `certmesh cert remove`
         except (MeshError, OSError) as error:
             reason = error.detail if isinstance(error, MalformedMessageError) else error
-            service_renewal.report_corrupt_config(self._directory, label, str(reason))
+            renewer.report_corrupt_config(self._directory, label, str(reason))
         self._services[label] = stamp, service
         return service
 
 
-def _copy_ahead_for_shared_units(services: list[service_renewal.ServiceRenewer]) -> None:
+def _copy_ahead_for_shared_units(services: list[renewer.ServiceRenewer]) -> None:
     counts = Counter(unit for service in services for unit in service.units)
     for service in services:
         if any(counts[unit] > 1 for unit in service.units):

@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates.service_certs import ServiceFiles, build_incomplete_error
+from broker.cli.commands.certificates.services.certs import ServiceFiles, build_incomplete_error
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs

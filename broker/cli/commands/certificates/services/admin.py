@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.commands import enforcement
-from broker.cli.commands.certificates import service_certs
+from broker.cli.commands.certificates.services import certs
 from broker.cli.commands.guests.output import CRL_NOTE, print_step_after_grant
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
@@ -85,9 +85,9 @@ def print_all(ctx: CLIContext) -> int:
 def _find_row(ctx: CLIContext, api: APIClient, target: str) -> dict[str, Any]:
     """Find `SERVICE` or `SERVICE@HOST`. This host's own comes first, and needs no CA."""
     name, _, host = target.partition("@")
-    local = service_certs.ServiceFiles.open(ctx, api)
+    local = certs.ServiceFiles.open(ctx, api)
     if host in {"", local.host} and name in local.list_labels():
-        (row,) = service_certs.build_rows(ctx, local, [name])
+        (row,) = certs.build_rows(ctx, local, [name])
         return {key: row[key] for key in row if key != "served"} | {"host": local.host}
     rows = [r for r in _fetch_rows(api) if r["service"] == name and host in {"", r["host"]}]
     if not rows:
@@ -157,7 +157,7 @@ def grant(  # noqa: PLR0913 (one parameter per option)
 
     Run this on the primary or a standby. `cert add` on HOST then needs no approval for these names.
     """
-    service_certs.check_label(label)
+    certs.check_label(label)
     if lifetime and follow_policy:
         raise click.UsageError("give either --lifetime or --follow-policy, not both")
     api, lifetime_s = ctx.create_api_client(), lifetime.s if lifetime else 0

@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from broker.cli.commands.certificates import server_config
+from broker.cli.commands.certificates.services import server_config
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.deploy import containers, programs
 from broker.deploy.service import ServiceCertificateConfig

@@ -9,15 +9,10 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates import (
-    destination,
-    presets,
-    service_certs,
-    service_changes,
-    service_container,
-    service_names,
-    service_output,
-)
+from broker.cli.commands.certificates.services import certs, destination, output, presets
+from broker.cli.commands.certificates.services import changes as service_changes
+from broker.cli.commands.certificates.services import container as service_container
+from broker.cli.commands.certificates.services import names as service_names
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -166,7 +161,7 @@ def add(
     config = _build_config(options)
     removed = _normalize_removed_names(removed, config)
     api = ctx.create_api_client()
-    service = service_certs.ServiceFiles.open(ctx, api, config.label)
+    service = certs.ServiceFiles.open(ctx, api, config.label)
     service_names.clear_withdrawn(ctx, service, config.place)
     previous, before = service.read_config(), service.read_leaf()
     service_changes.require_still_deployed(config, previous, before, removed)
@@ -189,7 +184,7 @@ def add(
         status, removed = service_names.request_more(ctx, service, config, previous, removed)
     destination.apply(ctx, steps)
     _update_polkit_rule(ctx, config, previous)
-    service_output.warn_about_copies(ctx, config, previous)
+    output.warn_about_copies(ctx, config, previous)
     if container and not ctx.json:
         service_container.print_notes(ctx, config, container)
     config = replace(config, names=() if is_granted else config.names)
@@ -215,16 +210,16 @@ def add(
         changed = leaf != before or not is_same
         ctx.screen.print_json_at_end("cert-add", payload | {"changed": changed, "changes": changes})
     else:
-        service_output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
+        output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
         for change in changes:
             ctx.screen.line(f"changed {change}")
-    service_output.warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
-    return service_output.print_next_steps(ctx, service, config, report, preset, instructions)
+    output.warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
+    return output.print_next_steps(ctx, service, config, report, preset, instructions)
 
 
 def _deploy(
     ctx: CLIContext,
-    service: service_certs.ServiceFiles,
+    service: certs.ServiceFiles,
     config: ServiceCertificateConfig,
     removed: tuple[str, ...],
     status: ServiceStatus | None,
@@ -291,7 +286,7 @@ def _choose_who_runs_command(ctx: CLIContext, options: dict[str, Any]) -> None:
 
 def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
     """Validate the options of `cert add` against each other."""
-    service_certs.check_label(options["label"])
+    certs.check_label(options["label"])
     for name, option, alternatives, usage in _REQUIRED_WITH:
         if options[name] and not any(options[needed] for needed in alternatives):
             raise click.UsageError(f"{option} requires {usage}")
@@ -348,7 +343,7 @@ def _update_polkit_rule(
 
 def _require_deployed(
     ctx: CLIContext,
-    service: service_certs.ServiceFiles,
+    service: certs.ServiceFiles,
     config: ServiceCertificateConfig,
     status: ServiceStatus | None,
     names: tuple[str, ...],
@@ -356,30 +351,30 @@ def _require_deployed(
     """Return the live certificate if it has all names and only a port may still lack it."""
     label, leaf = config.label, service.read_leaf()
     if leaf is None:
-        raise service_certs.build_incomplete_error(ctx, f"{label} has no certificate yet", status)
+        raise certs.build_incomplete_error(ctx, f"{label} has no certificate yet", status)
     if status is None or not _is_in_place(service, config, status):
-        raise service_certs.build_incomplete_error(
+        raise certs.build_incomplete_error(
             ctx, f"the certificate of {label} is not deployed", status
         )
     if missing := [name for name in names if name not in leaf.names]:
         summary = f"the certificate of {label} lacks {', '.join(missing)}"
         if status.awaits_approval or status.report.step == "issue":
-            raise service_certs.build_incomplete_error(ctx, summary, status)
+            raise certs.build_incomplete_error(ctx, summary, status)
         raise ConflictError(
             summary,
             hint=f"run on the primary: certmesh cert grant {label} --to {service.host} "
-            f"{service_output.format_repeated_option('--name', missing)}; then repeat this "
+            f"{output.format_repeated_option('--name', missing)}; then repeat this "
             "command",
         )
     if status.report.step == "issue":
-        raise service_certs.build_incomplete_error(
+        raise certs.build_incomplete_error(
             ctx, f"the certificate of {label} was not renewed", status
         )
     return leaf
 
 
 def _is_in_place(
-    service: service_certs.ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
+    service: certs.ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
 ) -> bool:
     """Return whether the files were copied and loaded, whether or not a port serves them yet.
 

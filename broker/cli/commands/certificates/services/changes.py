@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates.service_container import RESTART_WAIT
+from broker.cli.commands.certificates.services.container import RESTART_WAIT
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig

@@ -42,7 +42,7 @@ class SiteMonitor:
         return POLL_MS if self._thread else None
 
     def _test(self, ctx: WorkerContext, primary: NodeEndpoint) -> None:
-        from workers.renewal import crl_check  # noqa: PLC0415 (the check is off by default)
+        from workers.renewal.services import crl_check  # noqa: PLC0415 (the check is off by default)
 
         with suppress(MeshError, OSError):
             self._report = crl_check.probe_sites(ctx.settings, ctx.paths, primary)

@@ -31,10 +31,10 @@ from broker.settings.sections import HookSettings, Settings
 from broker.units import compute_backoff_ms
 from broker.wire.console_api import HookRun
 from broker.wire.json_files import decode_json
-from workers.renewal import helper_client, trust_changes
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
 from workers.renewal.logic import CRLTest, FailedStep
+from workers.renewal.services import helper_client, trust_changes
 from workers.shared.certificates.versions import LiveCertificate
 
 COMPARE_EVERY_S = 900

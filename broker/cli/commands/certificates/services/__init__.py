@@ -1,0 +1,1 @@
+"""The `certmesh cert` commands that manage services, and their presets."""

@@ -1,0 +1,1 @@
+"""Renew, deploy and check the certificates of this node's services."""
