@@ -56,7 +56,11 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         container: See `Destination`. Without `root_command`, `restart` is set.
         engine: See `Destination`.
         names_only: This request only asks for names, and disturbs nothing until it has them.
-        reset_crl_test: The sites, as PORT or NAME:PORT, that this request excuses from that test.
+        reset_crl_test: The sites, as PORT or NAME:PORT, that this request no longer requires to
+            refuse revoked clients.
+        require_crl_test: The sites, in the same form, that must refuse them.
+        probe_interval_ms: The time between routine probes, or 0 for the default.
+        changed_at: When an operator last ran `cert add` for it, or 0 if that is not known.
     """
 
     label: Host
@@ -87,12 +91,21 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
     engine: Text = ""
     names_only: bool = False
     reset_crl_test: tuple[Text, ...] = ()
+    probe_interval_ms: Count = 0
+    changed_at: Count = 0
+    require_crl_test: tuple[Text, ...] = ()
 
     @property
     def options(self) -> Self:
         """The lasting part of the configuration, without the request."""
         return msgspec.structs.replace(
-            self, request_id="", names=(), renew=False, names_only=False, reset_crl_test=()
+            self,
+            request_id="",
+            names=(),
+            renew=False,
+            names_only=False,
+            reset_crl_test=(),
+            changed_at=0,
         )
 
     @property

@@ -43,8 +43,10 @@ class DeploymentReport(Body, frozen=True):
     the files are in place, but the service is stopped or its port is closed. `fails_crl_test` means
     that it has its certificate, but a port admits revoked clients or refuses valid ones.
 
-    The last two fields matter if the CA has lost its records. `is_client` means that the live
+    Two fields matter if the CA has lost its records. `is_client` means that the live
     certificate is for a client. `stored` are the newest certificates besides the deployed one.
+
+    `changed_at` is when an operator last changed the service, or 0 if that is not known.
     """
 
     label: ids.Host
@@ -61,6 +63,7 @@ class DeploymentReport(Body, frozen=True):
     fails_crl_test: bool = False
     is_client: bool = False
     stored: Annotated[tuple[StoredCertificate, ...], Meta(max_length=STORED_MAX)] = ()
+    changed_at: ids.Count = 0
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]

@@ -49,8 +49,8 @@ from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
 from broker.wire.revocation_checks import SITES_MAX, ReportSites
-from workers.renewal import logic
 from workers.renewal.client_paths import list_lan_targets
+from workers.renewal.services import site_logic
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
@@ -148,10 +148,10 @@ def probe_service(
     primary: NodeEndpoint,
     targets: Sequence[str],
     sans: Sequence[str],
-    last: logic.CRLTest,
+    last: site_logic.CRLTest,
     *,
     expects_newest: bool,
-) -> logic.CRLTest | None:
+) -> site_logic.CRLTest | None:
     """Test each port by every client path. Return None if a test would prove nothing now.
 
     A service that has checked a CRL must go on doing so, wherever it did. If those names or ports
@@ -196,18 +196,18 @@ def probe_service(
         return replace(last, fault=next(moved, kept))
     public_ports = tuple(sorted(unchecked.keys() - passed))
     made_public = last.made_public.intersection(excused)
-    return logic.CRLTest(
+    return site_logic.CRLTest(
         "", tuple(sorted(readers)), public_ports, tuple(sorted(excused)), made_public
     )
 
 
 def _wait_for_reload(
-    connect: Callable[[str], logic.ServiceResponse], faults: set[str], *, is_reader: bool
+    connect: Callable[[str], site_logic.ServiceResponse], faults: set[str], *, is_reader: bool
 ) -> str:
     """Return a site's state, once it is not among `faults` or a reload has had time to finish."""
     deadline_ms = boottime_ms() + RELOAD_MS
     while True:
-        state = logic.infer_crl_after_reload(connect, is_reader=is_reader)
+        state = site_logic.infer_crl_after_reload(connect, is_reader=is_reader)
         if state not in faults or boottime_ms() >= deadline_ms:
             return state
         select.poll().poll(RETRY_MS)
@@ -244,7 +244,7 @@ def _probe_crls_loaded_by_services(
         results = tuple(
             CRLProbeResult(
                 target,
-                logic.infer_crl_loaded_by_service(
+                site_logic.infer_crl_loaded_by_service(
                     _make_client_certificate_probe(parse_tls_probe_target(target), name, pairs)
                 ),
             )
@@ -269,26 +269,26 @@ def _probe_site(
     """Probe a site on this host if only a local proxy can reach the check, and else by its name."""
     is_local = is_loopback(split_host_and_port(settings.listen.check)[0])
 
-    def connect(which: str) -> logic.ServiceResponse:
+    def connect(which: str) -> site_logic.ServiceResponse:
         for host in (LOCAL_HOST, site.host) if is_local else (site.host,):
             target = TLSProbeTarget(site.scheme, host, site.port)
             response = probe_service_with_client_cert(target, site.host, pairs[which], HEAD_LENGTH)
-            if response != logic.UNREACHABLE:
+            if response != site_logic.UNREACHABLE:
                 return response
-        return logic.UNREACHABLE
+        return site_logic.UNREACHABLE
 
     # Another server block may answer for the name on one of this host's addresses.
     own = TLSProbeTarget(site.scheme, LOCAL_HOST, site.port)
     targets = map(parse_tls_probe_target, list_lan_targets(own.url) if is_local else ())
     on_lan = {
-        logic.judge_refusal(
+        site_logic.judge_refusal(
             probe_service_with_client_cert(target, site.host, pairs["always"], HEAD_LENGTH)
         )
         for target in targets
     }
     if "none" in on_lan:
         return "none"
-    while (state := logic.infer_crl_enforced_by_proxy(connect)) == "old":
+    while (state := site_logic.infer_crl_enforced_by_proxy(connect)) == "old":
         if boottime_ms() >= deadline_ms:
             break
         select.poll().poll(RETRY_MS)
@@ -296,8 +296,8 @@ def _probe_site(
 
 
 def _make_client_certificate_probe(
-    target: TLSProbeTarget, name: str, pairs: Pairs, length: int = logic.STATUS_LENGTH
-) -> Callable[[str], logic.ServiceResponse]:
+    target: TLSProbeTarget, name: str, pairs: Pairs, length: int = site_logic.STATUS_LENGTH
+) -> Callable[[str], site_logic.ServiceResponse]:
     """Return a function that connects to `target` with a named certificate from `pairs`."""
     return lambda which: probe_service_with_client_cert(target, name, pairs[which], length)
 
@@ -306,8 +306,8 @@ def probe_service_with_client_cert(
     target: TLSProbeTarget,
     name: str,
     pair: tuple[Path, Path] | None,
-    length: int = logic.STATUS_LENGTH,
-) -> logic.ServiceResponse:
+    length: int = site_logic.STATUS_LENGTH,
+) -> site_logic.ServiceResponse:
     """Connect with the given client certificate and key, and return how the service responds.
 
     The result is the first bytes of the response, or one of `REFUSED`, `SILENT` and `UNREACHABLE`.
@@ -322,7 +322,7 @@ def probe_service_with_client_cert(
     try:
         tcp_socket = connect_and_prepare_for_tls_handshake(target, DIAL_TIMEOUT_S)
     except OSError:
-        return logic.UNREACHABLE
+        return site_logic.UNREACHABLE
     try:
         with tcp_socket, context.wrap_socket(tcp_socket, server_hostname=name) as tls_socket:
             if tls_socket.selected_alpn_protocol() is not None:
@@ -331,7 +331,7 @@ def probe_service_with_client_cert(
             tls_socket.settimeout(REJECTION_TIMEOUT_S)
             response = tls_socket.recv(length)
     except TimeoutError:
-        return logic.SILENT
+        return site_logic.SILENT
     except OSError:
-        return logic.REFUSED
-    return response.decode("latin-1") or logic.REFUSED
+        return site_logic.REFUSED
+    return response.decode("latin-1") or site_logic.REFUSED

@@ -7,7 +7,7 @@ record which ones it has and has loaded, so a change while the node is down is n
 import contextlib
 import hashlib
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -33,9 +33,8 @@ from broker.wire.console_api import HookRun
 from broker.wire.json_files import decode_json
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
-from workers.renewal.logic import CRLTest, FailedStep
+from workers.renewal.logic import FailedStep
 from workers.renewal.services import helper_client, trust_changes
-from workers.shared.certificates.versions import LiveCertificate
 
 COMPARE_EVERY_S = 900
 """For files that only the root helper can see. Each comparison starts a process."""
@@ -49,10 +48,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `edits_copies` means that the service's command changes or moves the files.
     `keeps_trust_files` means that its last run left the CA and CRL files as they were.
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
-    `crl_digest` identifies the CRL of the last reload. `is_crl_unverified` means that no test has
-    shown its revocations to hold, and `crl_test` is the last result. `was_tested_while_served`
-    means that the service has been served ever since a test began. `tested_names` are the
-    certificate's names in the last test.
+    `crl_digest` identifies the CRL of the last reload.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -64,10 +60,6 @@ class LoadRecord(msgspec.Struct, frozen=True):
     crashes: int = 0
     keeps_trust_files: bool = False
     crl_digest: str = ""
-    is_crl_unverified: bool = False
-    crl_test: CRLTest = CRLTest()
-    was_tested_while_served: bool = False
-    tested_names: tuple[str, ...] = ()
 
 
 class SharedReloads:
@@ -118,15 +110,13 @@ class ServiceHooks(HookSet):
         self._load_file = self._directory / LOAD_RECORD_FILE
         record = self._read_load_record()
         self._edits_copies = record.edits_copies
-        self.is_crl_unverified, self.crl_test = record.is_crl_unverified, record.crl_test
-        self.was_tested_while_served = record.was_tested_while_served
         self._copied_ahead: list[str] = []
         self.reload_count = 0
+        self.on_reload: Callable[[], None] = lambda: None
 
     def begin_cert_add(self) -> None:
         """Let the next deployment do what only `cert add` may, even after a long approval."""
-        self.crl_test = self.crl_test.excuse(self._config.reset_crl_test)
-        self._update_load_record(is_adding=True, crl_test=self.crl_test)
+        self._update_load_record(is_adding=True)
 
     def has_had_trust_files(self) -> bool:
         return bool(self._read_record())
@@ -166,20 +156,6 @@ class ServiceHooks(HookSet):
         current = trust_changes.summarize(self._read_ca_and_crl_files())
         return loaded is not None and loaded.revocations != current.revocations
 
-    def record_crl_test(self, result: CRLTest) -> None:
-        self.is_crl_unverified, self.crl_test = bool(result.fault), result
-        self._update_load_record(is_crl_unverified=self.is_crl_unverified, crl_test=result)
-
-    def record_tested_while_served(self, *, value: bool) -> None:
-        self._update_load_record(was_tested_while_served=value)
-
-    def choose_names_to_test(self, live: LiveCertificate | None) -> tuple[str, ...] | None:
-        """Return the names that the service answers to, or None if it cannot be tested now."""
-        if live is not None:
-            self._update_load_record(tested_names=live.sans)
-            return live.sans
-        return (self._read_load_record().tested_names or None) if self.needs_only_copies() else None
-
     def request_crl_reload(self) -> bool:
         """Make a reload due and return True, unless it would take a restart or is forbidden."""
         loaded = self._read_load_record().trust
@@ -189,15 +165,10 @@ class ServiceHooks(HookSet):
         return True
 
     def _record_reload(self, trust_files: Mapping[str, bytes]) -> None:
-        self.is_crl_unverified = bool(self._config.probes and self._read_record())
         self.reload_count += 1
-        if not self.is_crl_unverified:
-            self.crl_test = CRLTest()
+        self.on_reload()
         self._update_load_record(
-            trust=trust_changes.summarize(trust_files),
-            crl_test=self.crl_test,
-            crl_digest=_digest_crl(trust_files),
-            is_crl_unverified=self.is_crl_unverified,
+            trust=trust_changes.summarize(trust_files), crl_digest=_digest_crl(trust_files)
         )
 
     def recover_crashed_units(self) -> str:

@@ -28,7 +28,7 @@ from broker.wire.node import Membership
 from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services import renewer
-from workers.renewal.services.crl_verifier import FindPrimary
+from workers.renewal.services.context import FindPrimary, NodeContext
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
@@ -54,7 +54,7 @@ class ServiceCertManager:
     ) -> None:
         self._directory = paths.certificates / service_files.SERVICES_DIR
         store = CertificateStore(paths.certificates, membership.host)
-        self._node = renewer.NodeContext(
+        self._node = NodeContext(
             paths, settings, waiter, meter, load_trusted_roots(membership), store, find_primary
         )
         self._services: dict[str, tuple[int, renewer.ServiceRenewer | None]] = {}

@@ -23,10 +23,8 @@ from broker.host.addresses import is_local_address
 from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
 from broker.settings.probe_target import parse_tls_probe_target
-from broker.settings.sections import RenewalSettings, Settings
+from broker.settings.sections import RenewalSettings
 from broker.units import compute_backoff_ms, compute_due_time
 from broker.wire.deployments import (
     STORED_MAX,
@@ -39,12 +37,12 @@ from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from workers.renewal import logic, probe
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.probe_policy import CHECK_INTERVAL_MS, ProbePolicy, get_next_check_ms
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services import helper_client
-from workers.renewal.services.crl_verifier import CRLVerifier, FindPrimary
-from workers.renewal.services.hooks import ServiceHooks, SharedReloads, list_units
+from workers.renewal.services.context import NodeContext
+from workers.renewal.services.crl_verifier import CRLVerifier
+from workers.renewal.services.hooks import ServiceHooks, list_units
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials, is_serial_revoked
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
@@ -70,19 +68,6 @@ REFUSALS = (
 
 IssueCertificate = Callable[[str, RenewServiceBody], IssuedCertificateChain]
 """Takes a service label and a request, and returns the certificate that the CA issues."""
-
-
-class NodeContext(msgspec.Struct, frozen=True):
-    """What the services of a node share. `store` has the host certificate."""
-
-    paths: Paths
-    settings: Settings
-    waiter: HookProcessWaiter
-    meter: MetricsRecorder
-    roots: tuple[bytes, ...]
-    store: CertificateStore
-    find_primary: FindPrimary
-    reloads: SharedReloads = msgspec.field(default_factory=SharedReloads)
 
 
 class _Request(Enum):
@@ -156,7 +141,7 @@ class ServiceRenewer:
         self._hooks = ServiceHooks(
             node.paths, node.settings, node.waiter, node.meter, config, node.reloads
         )
-        self._crl_verifier = CRLVerifier(node.paths, self._hooks, config.probes)
+        self._crl_verifier = CRLVerifier(node, config, self._hooks)
         self.units = list_units(config)
         is_slow = config.probe_wait_ms > probe.WAIT_MS
         self._deployer = CertificateDeployer(
@@ -256,7 +241,6 @@ class ServiceRenewer:
         record = self._deployer.describe_state()
         with contextlib.suppress(errors.MeshError, OSError):  # the other tasks report these
             if not self._trust.error and self._crl_verifier.advance(
-                self._node.find_primary,
                 self._deployer.store,
                 is_served=record is not None and record.state == "served",
             ):
@@ -325,6 +309,7 @@ class ServiceRenewer:
         deployer = self._deployer
         if request is _Request.ADD:
             self._hooks.begin_cert_add()
+            self._crl_verifier.begin_cert_add()
         deployer.repair_live_certificate(self._node.roots)
         if request is _Request.NONE:
             deployer.resume_interrupted_deployment()
@@ -513,7 +498,12 @@ class ServiceRenewer:
         config, record = self._config, self._deployer.describe_state()
         place = config.place or str(self._deployer.store.live_symlink_path)
         report = DeploymentReport(
-            self._label, "unknown", place=place, probes=config.probes, setup=config.setup
+            self._label,
+            "unknown",
+            place=place,
+            probes=config.probes,
+            setup=config.setup,
+            changed_at=config.changed_at,
         )
         if record is not None:
             report = replace(
@@ -555,7 +545,7 @@ class ServiceRenewer:
             is_down, step = record.state == "installed", record.step or "reload"
             yield _Fault("waiting" if is_down else record.state, step, record.detail, is_down)
         hooks = self._hooks
-        crl_fault = _Fault("failed", "reload", hooks.crl_test.fault, fails_crl_test=True)
+        crl_fault = _Fault("failed", "reload", self._crl_verifier.fault, fails_crl_test=True)
         if record is None and crl_fault.text:
             yield crl_fault  # this matters more than the missing certificate
         if record is None and hooks.has_had_trust_files() and not self._can_deliver_trust_files():

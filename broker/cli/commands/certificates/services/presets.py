@@ -13,8 +13,7 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from broker.cli.commands.certificates import virtual_hosts
-from broker.cli.commands.certificates.services import server_config
+from broker.cli.commands.certificates.services import server_config, virtual_hosts
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.deploy import units
 from broker.deploy.service import ServiceCertificateConfig
