@@ -9,7 +9,7 @@ import venv
 from collections.abc import Iterator
 from pathlib import Path
 
-LAST_RELEASE = "5d16d45"
+LAST_RELEASE = "fec897e"
 
 
 @contextlib.contextmanager

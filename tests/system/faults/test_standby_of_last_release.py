@@ -21,7 +21,7 @@ from tests.system.faults.runbook import ADDRESSES, RunbookRunner
 from tests.system.faults.skew.patched_releases import export_release
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]
-LAST_RELEASE = "5d16d45"
+RELEASE_WITHOUT_REPORTS, LAST_RELEASE = "5d16d45", "fec897e"
 RELEASE_WITHOUT_SHARING = "72c9a09"
 FIRST_PORT, WAIT_S = reserve_ports(), 120
 CHANGES = (
@@ -70,9 +70,10 @@ def list_gaps(runner: RunbookRunner) -> dict[str, str]:
 
 
 @pytest.mark.journey
-def test_forwarded_requests_keep_the_encoding_of_the_last_release(tmp_path) -> None:
+@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, LAST_RELEASE])
+def test_forwarded_requests_keep_their_released_encoding(tmp_path, commit) -> None:
     """List a new field of such a request in `codec._ADDED_FIELDS`."""
-    release = export_release(LAST_RELEASE, tmp_path / "release")
+    release = export_release(commit, tmp_path / "release")
     shutil.copy(sample_messages.__file__, release)
     lines = subprocess.check_output((sys.executable, "-c", PRINT_REQUESTS), cwd=release, text=True)
     assert lines
@@ -82,7 +83,7 @@ def test_forwarded_requests_keep_the_encoding_of_the_last_release(tmp_path) -> N
 
 
 @pytest.mark.journey
-@pytest.mark.parametrize("release", [LAST_RELEASE])
+@pytest.mark.parametrize("release", [RELEASE_WITHOUT_REPORTS])
 def test_standby_takes_over_with_all_records_and_keeps_its_own_when_upgraded(runner) -> None:
     def is_revoked(machine: str) -> bool:
         return "revoked" in runner.run(machine, "certmesh", "member", "show", "cedar")
