@@ -7,10 +7,16 @@ from broker.authority import expiry_dates
 from broker.display import thresholds
 from broker.display.formatting import format_rfc3339
 from broker.health import deployments
-from broker.health.finding import Finding, Notice, Outcome, attach, list_notices
+from broker.health.finding import (
+    Finding,
+    Notice,
+    Outcome,
+    attach,
+    judge_deployed_state,
+    list_notices,
+)
 from broker.health.state import HealthState
 from broker.ledger.rows import CertificateRow, MemberRow
-from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.renewal import local_retry
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.units import BACKDATE_S, DAY_S, UnixSeconds
@@ -248,5 +254,9 @@ def judge_recovery(
         return "open"
     if events:
         return "obsolete"
-    is_unchecked = event in _DEPLOYMENT_EVENTS.values() and member.served not in DEPLOYED_STATES
-    return "open" if is_behind or is_unchecked else "fixed"
+    if is_behind:
+        return "open"
+    if event not in _DEPLOYMENT_EVENTS.values():
+        return "fixed"
+    is_probed = health.node.deployments.get_host(member_id).has_probes
+    return judge_deployed_state(event, member.served, is_probed=is_probed)

@@ -56,4 +56,4 @@ def judge_recovery(health: HealthState, about: str, now: UnixSeconds) -> Outcome
     }
     if not states:
         return "obsolete"
-    return "fixed" if states.isdisjoint(PROBE_PROBLEMS) else "open"
+    return "fixed" if states == {"served"} else "open"

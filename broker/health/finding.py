@@ -52,3 +52,12 @@ def parse_service_subject(about: str) -> tuple[str, str]:
     """Return the member ID and the label. The subject of a host's own alert has no label."""
     member_id, _, label = about.removeprefix(SERVICE_PREFIX).partition(":")
     return member_id, label
+
+
+def judge_deployed_state(event: NoticeEvent, state: str, *, is_probed: bool) -> Outcome:
+    """Judge an alert by the state of its deployment. Installed files say nothing about a port."""
+    if state == "served":
+        return "fixed"
+    if state != "installed" or is_probed:
+        return "open"
+    return "obsolete" if event == "served.mismatch" else "fixed"

@@ -1,7 +1,8 @@
 """The problems of services and SSH servers.
 
 Services use the events of host certificates, so that existing subscriptions cover them. A service
-that is down, or new and not configured yet, raises an alert only after a delay.
+that is down, or that an operator has just changed, raises an alert only after a delay. An alert
+that is already open stays open until the service is seen to work.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,10 +16,10 @@ from broker.health.finding import (
     Notice,
     Outcome,
     format_service_subject,
+    judge_deployed_state,
     parse_service_subject,
 )
 from broker.node.deployments import find_objections
-from broker.node.logic.certificate import DEPLOYED_STATES
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
 from broker.wire.deployments import DEPLOYMENTS_MAX, Deployment, judge_report
@@ -71,6 +72,9 @@ def _alert(
     presence = node.presence.get(member_id)
     # A timer member cannot report that the service is back before its next run.
     delay_s = node.settings.health.grace.s + (presence.timer_s if presence else 0)
+    if abs(now - report.changed_at) < delay_s:
+        return ()
+    # The first certificate may come long after `cert add`, which older hosts do not date either.
     is_new = entry.name in row.new_since and now - row.new_since[entry.name] < delay_s
     if is_new and entry.step == "probe" and entry.state in {"stale", "failed"}:
         return ()
@@ -130,7 +134,7 @@ def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSec
         return "fixed" if is_removed(node, about) else "obsolete"
     if events := {notice.event for notice in _alert(node, member_id, entry, now)}:
         return "open" if event in events else "obsolete"
-    return "fixed" if entry.state in DEPLOYED_STATES else "open"
+    return judge_deployed_state(event, entry.state, is_probed=bool(entry.probes))
 
 
 def judge_ssh_recovery(node: NodeState, member_id: str, now: UnixSeconds) -> Outcome:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.deploy.service import ServiceCertificateConfig
-from broker.errors import ConflictError, MalformedMessageError, NotFoundError, NotPrimaryError
+from broker.errors import MalformedMessageError, NotFoundError, NotPrimaryError
 from broker.wire import guests as wire
 from broker.wire.deployments import Deployment, DeploymentsView
 
@@ -41,17 +41,14 @@ def call_with_label(api: APIClient, target: str, call: Callable[[str], R]) -> R:
 def try_grant(api: APIClient, config: ServiceCertificateConfig, host: str, *, share: bool) -> bool:
     """Grant names to a service of this host. Return False if the primary did not get them."""
     try:
-        api.call(
-            wire.AuthorizeServiceCertificate(config.label, config.names, config.use, share=share)
-        )
+        # Look first, because the audit log would show a refused grant as a fault.
+        guest = find(api, config.label, host)
+        names = config.names if guest is None else ()
+        api.call(wire.AuthorizeServiceCertificate(config.label, names, config.use, share=share))
     except NotPrimaryError:
         return False
-    except ConflictError:
-        guest = find(api, config.label, host)
-        if guest is None or config.use not in {None, guest.use}:
-            raise
-        if added := tuple(name for name in config.names if name not in guest.names):
-            api.call(wire.ChangeGuestNames(guest.label, added, share=share))
+    if guest and (added := tuple(name for name in config.names if name not in guest.names)):
+        api.call(wire.ChangeGuestNames(guest.label, added, share=share))
     return True
 
 

@@ -719,3 +719,36 @@ def test_remedy_for_ssh_of_another_host_names_that_host(mesh, detail, remedy):
     text, action = split_remedy(next(p for p in problems if p.code == "ssh.host_setup"))
     assert "sudo" not in text
     assert hints.adapt(action, hints.Shell("sudo ", "--home /srv/ca ", "atlas")) == remedy
+
+
+@pytest.mark.parametrize("step", ["probe", "reload"])
+def test_changed_service_shows_its_problem_at_once_and_alerts_later(mesh, step) -> None:
+    atlas, deployed = mesh["atlas"], issue(mesh)
+    report(mesh, deployed)
+    report(mesh, replace(fail(deployed, step), changed_at=wall_clock_s()))
+    assert list_warnings(atlas)
+    let_time_pass(mesh, 500)
+    assert list_notified_events(atlas) == []
+    let_time_pass(mesh, 120)
+    assert len(list_notified_events(atlas)) == 1
+
+
+def test_open_alert_outlasts_a_change_and_ends_only_with_a_passing_probe(mesh) -> None:
+    atlas, deployed = mesh["atlas"], replace(issue(mesh), probes=("tcp://127.0.0.1:443",))
+    report(mesh, deployed)
+    report(mesh, fail(deployed, "probe"))
+    alerted = list_notified_events(atlas)
+    assert len(alerted) == 1
+    changed = replace(deployed, changed_at=wall_clock_s())
+    for pending in (fail(changed, "reload"), replace(changed, state="installed")):
+        report(mesh, pending)
+        assert list_notified_events(atlas) == alerted
+    report(mesh, changed)
+    assert "renewal.recovered" in str(list_notified_events(atlas))
+
+
+def test_removing_the_probe_announces_no_recovery(mesh) -> None:
+    deployed = issue(mesh)
+    for state in (deployed, fail(deployed, "probe"), replace(deployed, state="installed")):
+        report(mesh, state)
+    assert len(list_notified_events(mesh["atlas"])) == 1
