@@ -114,6 +114,13 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         return bool(self.command) or self.destination.has_reload
 
     @property
+    def server(self) -> str:
+        """The name of the one unit that loads the files, without its instance, or ""."""
+        if self.more_units or self.command or self.container:
+            return ""
+        return self.unit.removesuffix(".service").partition("@")[0]
+
+    @property
     def destination(self) -> Destination:
         """Where the files go, and the unit that loads them."""
         return Destination(

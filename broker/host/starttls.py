@@ -10,7 +10,8 @@ from contextlib import suppress
 from typing import Final
 
 from broker.clock import boottime_ms
-from broker.settings.probe_target import Scheme, TLSProbeTarget
+from broker.host.addresses import is_local_address
+from broker.settings.probe_target import LOCAL_HOST, Scheme, TLSProbeTarget, is_ip_address
 
 SSL_REQUEST: Final = (8).to_bytes(4) + (80_877_103).to_bytes(4)
 """The SSLRequest message of the PostgreSQL protocol. A server that supports TLS replies `S`."""
@@ -18,10 +19,11 @@ SSL_REQUEST: Final = (8).to_bytes(4) + (80_877_103).to_bytes(4)
 LDAP_START_TLS: Final = bytes.fromhex("301d 020101 7718 8016") + b"1.3.6.1.4.1.1466.20037"
 """An ExtendedRequest for StartTLS with message ID 1 (RFC 4511 section 4.14.1)."""
 
-MYSQL_SSL_REQUEST: Final = bytes.fromhex("20000001 018a0000 00000001 21") + bytes(23)
-"""Packet 1, of 32 bytes: the capabilities of protocol 4.1 with SSL, a size limit, and UTF-8."""
+MYSQL_SSL_REQUEST: Final = bytes.fromhex("20000001 018a0800 00000001 21") + bytes(23)
+"""Packet 1, of 32 bytes: the capabilities of protocol 4.1, SSL and plugins, a limit, and UTF-8."""
 
-FAREWELLS: Final[dict[Scheme, bytes]] = {
+FAREWELLS: Final[dict[str, bytes]] = {
+    "pop3": b"QUIT\r\n",
     "smtp": b"QUIT\r\n",
     "imap": b"b LOGOUT\r\n",
     "ldap": bytes.fromhex("3005 020102 4200"),  # UnbindRequest
@@ -29,6 +31,7 @@ FAREWELLS: Final[dict[Scheme, bytes]] = {
 """What ends a session, so that the server does not log a lost connection."""
 
 RECEIVED_BYTES_MAX: Final = 16_384
+LOCAL_TIMEOUT_S: Final = 0.1
 
 _MYSQL_CLIENT_SSL: Final = 0x0800
 _LDAP_EXTENDED_RESPONSE: Final = 0x78
@@ -51,7 +54,7 @@ def connect_and_prepare_for_tls_handshake(
         OSError: The connection failed or timed out, or the server does not support TLS.
     """
     deadline_ms = boottime_ms() + int(timeout_s * 1000)
-    connection = socket.create_connection((target.host, target.port), timeout=timeout_s)
+    connection = _connect(target.host, target.port, timeout_s)
     try:
         if negotiate := _NEGOTIATIONS.get(target.scheme):
             negotiate(_Dialogue(connection, target.scheme, deadline_ms))
@@ -60,6 +63,21 @@ def connect_and_prepare_for_tls_handshake(
         connection.close()
         raise
     return connection
+
+
+def _connect(host: str, port: int, timeout_s: float) -> socket.socket:
+    """Connect, from loopback if the address is this host's, because fail2ban never bans that.
+
+    The destination still selects the site. A port that is forwarded to a container may not be
+    reachable from loopback, and then gets an ordinary connection.
+    """
+    source = "::1" if ":" in host else LOCAL_HOST
+    if host != source and is_ip_address(host) and is_local_address(host):
+        with suppress(OSError):
+            connection = socket.create_connection((host, port), LOCAL_TIMEOUT_S, (source, 0))
+            connection.settimeout(timeout_s)
+            return connection
+    return socket.create_connection((host, port), timeout=timeout_s)
 
 
 class _Dialogue:

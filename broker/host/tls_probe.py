@@ -9,22 +9,23 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import cache
 from typing import Final
 
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
-from broker.host.starttls import FAREWELLS, connect_and_prepare_for_tls_handshake
+from broker.host import farewell
+from broker.host.starttls import connect_and_prepare_for_tls_handshake
 from broker.settings.probe_target import TLSProbeTarget
 from broker.wire.work import PresentedChain
 
 ADDRESSES_MAX: Final = 4
 CHAIN_BYTES_MAX: Final = 32_768
 CHAIN_LENGTH_MAX: Final = 8
-CLOSE_TIMEOUT_S: Final = 0.5
+CLOSE_TIMEOUT_S: Final = 2 * farewell.TIMEOUT_S
 REFUSAL_LIFETIME_MS: Final = 3_600_000
+QUIET_REFUSAL_LIFETIME_MS: Final = 24 * REFUSAL_LIFETIME_MS
 REFUSALS_MAX: Final = 256
 
 Refusals = dict[tuple[TLSProbeTarget, str, int], int]
@@ -48,6 +49,7 @@ def fetch_presented_chains(
     total_s: float,
     on_connected: Callable[[socket.socket], None] = lambda _socket: None,
     refusals: Refusals | None = None,
+    is_quiet: bool = False,
 ) -> tuple[tuple[PresentedChain, ...], str]:
     """Return every chain that a target presents at its addresses, and why others did not answer.
 
@@ -56,6 +58,7 @@ def fetch_presented_chains(
     not answer is no fault if another does, since clients try the next one too.
 
     `timeout_s` is as in `fetch_certificate_chain`, and `total_s` limits all connections together.
+    If the server `is_quiet`, one refusal of a key type counts for all its names and addresses.
     """
     deadline_ms = boottime_ms() + int(total_s * 1000)
     refusals = {} if refusals is None else refusals
@@ -77,7 +80,10 @@ def fetch_presented_chains(
             continue
         chains.append(PresentedChain(address, chain))
         key = (replace(target, host=address), server_name, hash(chain[0]))
-        if boottime_ms() < refusals.get(key, 0):
+        if is_quiet:
+            key = (replace(target, host=""), "", hash(chain[0]))
+        # MariaDB has only one certificate, and blocks a host after too many failed handshakes.
+        if target.scheme == "mysql" or boottime_ms() < refusals.get(key, 0):
             continue
         other_type = "ECDSA" if _RSA_KEY_ALGORITHM in chain[0] else "RSA"
         try:
@@ -87,7 +93,8 @@ def fetch_presented_chains(
         except OSError:
             if len(refusals) >= REFUSALS_MAX:
                 refusals.clear()
-            refusals[key] = boottime_ms() + REFUSAL_LIFETIME_MS
+            lifetime_ms = QUIET_REFUSAL_LIFETIME_MS if is_quiet else REFUSAL_LIFETIME_MS
+            refusals[key] = boottime_ms() + lifetime_ms
     return tuple(chains), "; ".join(errors)
 
 
@@ -131,23 +138,12 @@ def fetch_certificate_chain(
                 raise
         else:
             chain = _get_unverified_chain(tls_socket)
-            _close_politely(tls_socket, FAREWELLS.get(target.scheme, b""))
+            farewell.end_session(tls_socket, target)
     if not chain:
         raise ConnectionError("the server presented no certificate")
     if sum(map(len, chain[:CHAIN_LENGTH_MAX])) > CHAIN_BYTES_MAX:
         raise ConnectionError(f"the server presented more than {CHAIN_BYTES_MAX} bytes")
     return chain[:CHAIN_LENGTH_MAX]
-
-
-def _close_politely(tls_socket: ssl.SSLSocket, farewell: bytes) -> None:
-    """End the session and send close_notify. Unread data would turn the close into a reset."""
-    tls_socket.settimeout(CLOSE_TIMEOUT_S / 2)
-    with suppress(OSError):
-        if farewell:
-            tls_socket.sendall(farewell)
-            tls_socket.recv(4096)
-    with suppress(OSError):
-        tls_socket.unwrap()
 
 
 def _describe_error(error: OSError) -> str:

@@ -1,4 +1,4 @@
-"""Parse probe targets.
+"""Parse probe targets, and list the paths by which clients reach one.
 
 Users write a target in any of `TARGET_FORMS`. Settings, messages and the ledger hold only its
 canonical form, `SCHEME://HOST:PORT`, whose scheme says how TLS starts: `tcp` for at once, and
@@ -8,7 +8,7 @@ otherwise the protocol that negotiates it.
 import re
 from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import Final, Literal, cast, get_args
+from typing import Final, Literal, NamedTuple, cast, get_args
 
 import msgspec
 
@@ -39,6 +39,9 @@ _URL_SCHEMES: Final[dict[str, tuple[Scheme, int]]] = {
 }
 """The canonical scheme and the default port of each scheme that users may write."""
 
+_PORT_PROTOCOLS: Final = {465: "smtp", 636: "ldap", 993: "imap", 995: "pop3", 8883: "mqtt"}
+"""What is spoken inside TLS at the well-known ports."""
+
 _TARGET = re.compile(
     r"(?:(?P<scheme>[a-z0-9]+)://)?"
     r"(?:\[(?P<six>[0-9a-fA-F:.]+)\]|(?P<host>[^\[\]:/\s]+))?"
@@ -55,13 +58,36 @@ class TLSProbeTarget(msgspec.Struct, frozen=True):
 
     @property
     def is_loopback_only(self) -> bool:
-        """Whether to try no other address unasked. MariaDB blocks one that never logs in."""
+        """Whether to try no other address unasked. MariaDB refuses hosts without a user."""
         return self.scheme == "mysql"
 
     @property
+    def protocol(self) -> str:
+        """The application protocol, or `tcp` if it is not known."""
+        return _PORT_PROTOCOLS.get(self.port, "tcp") if self.scheme == "tcp" else self.scheme
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether this is a mail, database or MQTT port, whose server logs each connection."""
+        return self.protocol not in {"tcp", "ldap"}
+
+    @property
+    def url_host(self) -> str:
+        return f"[{self.host}]" if ":" in self.host else self.host
+
+    @property
     def url(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{self.scheme}://{host}:{self.port}"
+        return f"{self.scheme}://{self.url_host}:{self.port}"
+
+
+class ClientPath(NamedTuple):
+    """One way in which clients reach a port: an SNI name, or "" for none, at a target."""
+
+    name: str
+    target: str
+
+    def __str__(self) -> str:
+        return f"{self.name} at {self.target}" if self.name else self.target
 
 
 def parse_tls_probe_target(text: str) -> TLSProbeTarget:
@@ -102,6 +128,31 @@ def list_server_names(target: str, sans: Sequence[str]) -> list[str]:
         return [first]
     names = (first, *(san.replace("*", WILDCARD_LABEL) for san in sans))
     return list(dict.fromkeys(filter(is_dns_name, names))) or [""]
+
+
+def list_client_paths(
+    target: str, sans: Sequence[str], other_targets: Sequence[str] = ()
+) -> list[ClientPath]:
+    """Return the paths to a port that serves a certificate for `sans`, the main path first.
+
+    Each name is asked for at `target`, and at `other_targets`, where the port also listens. Each
+    IP address is asked without SNI, as its clients do (RFC 6066 section 3). A target that is one
+    of the DNS names stands only for itself.
+    """
+    parsed, names = parse_tls_probe_target(target), list_server_names(target, sans)
+    paths = [ClientPath(name, one) for one in (target, *other_targets) for name in names]
+    if names != [parsed.host.lower()] and not parsed.is_loopback_only:
+        for address in filter(is_ip_address, sans):
+            paths.append(ClientPath("", TLSProbeTarget(parsed.scheme, address, parsed.port).url))
+    return list(dict.fromkeys(paths))
+
+
+def is_ip_address(text: str) -> bool:
+    try:
+        ip_address(text)
+    except ValueError:
+        return False
+    return True
 
 
 def normalize_probe_target(

@@ -1,4 +1,4 @@
-"""Probes a service in each way that clients reach it: by every name, and at the LAN addresses.
+"""Probes a service in each way that clients reach it: by every name and at every address.
 
 The first name at the configured address is a target's main path, and shows whether the service has
 loaded the certificate. A fault on another path lies in the service's configuration. It is reported
@@ -9,12 +9,15 @@ answers with its default site, which proves nothing. That is a fault only at a t
 served the invented name before.
 
 While nothing changes, each check takes only some of the paths in turn, so that more names cost an
-idle node little.
+idle node little. Checks also wait for the port's budget, unless its listeners have changed. Reading
+those takes no connection, so a server that has stopped is noticed at once.
 """
 
 import contextlib
+import errno
 import functools
 import math
+import os
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,15 +26,19 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
+from broker.deploy.service import ServiceCertificateConfig
 from broker.host import addresses, listeners
 from broker.runtime.files import replace_file_without_fsync
 from broker.settings.probe_target import (
     LOCAL_HOST,
     WILDCARD_LABEL,
-    list_server_names,
+    ClientPath,
+    list_client_paths,
     parse_tls_probe_target,
 )
+from broker.settings.validation import is_loopback
 from broker.units import Millis
+from workers.renewal import port_budget
 from workers.renewal.logic import ProbeResult, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
 from workers.renewal.probe_policy import CHECK_INTERVAL_MS
@@ -41,6 +48,9 @@ CHECKS_PER_CYCLE = 6
 SHARED_PORT_SAMPLES = 20
 """Linux spreads connections over the sockets that share a port, so one sample proves little."""
 LAN_ADDRESSES_MAX = 4
+FAULT_BACKOFF = 0.25
+"""A new fault is probably being fixed, so it is probed again after this fraction of its age."""
+REFUSED = os.strerror(errno.ECONNREFUSED)
 UNKNOWN_NAME_ALERTS = ("UNRECOGNIZED_NAME", "ALERT_INTERNAL_ERROR")
 """How a server without a default site refuses a name. Caddy sends the second."""
 WILDCARDS_FILE = "wildcards-served"
@@ -51,57 +61,95 @@ class _Listeners(NamedTuple):
     lan_targets: tuple[str, ...] = ()
     is_shared: bool = False
     is_loopback_only: bool = False
+    count: int = 0
 
 
 class ClientPaths:
     """The paths to one probe target, and what each served when all were last probed."""
 
-    def __init__(self, prober: TLSPortProber, target: str, directory: Path) -> None:
+    def __init__(
+        self,
+        prober: TLSPortProber,
+        target: str,
+        directory: Path,
+        config: ServiceCertificateConfig | None = None,
+    ) -> None:
         self._wildcards_file = directory / WILDCARDS_FILE
         self._prober, self._target = prober, target
+        self._budget = port_budget.Share(target, config)
         self._listeners = _Listeners()
         self._paths: deque[tuple[str, ProbeResult]] = deque()
         self._verdict: ProbeResult | None = None
-        self._checks = 0
+        self._checks = self._connections = 0
+        self._probed_ms = self._changed_ms = 0
+
+    def get_delay_ms(self) -> int:
+        """Return how long `probe` will only repeat its last result.
+
+        This covers `--probe-interval` too. Ask at every routine check, because the delay ends
+        early when the server stops or starts.
+        """
+        delay_ms = self._budget.get_delay_ms()
+        if self._verdict and not self._verdict.served:
+            pause_ms = int((self._probed_ms - self._changed_ms) * FAULT_BACKOFF)
+            delay_ms = min(delay_ms, self._probed_ms + pause_ms - boottime_ms())
+        return delay_ms if delay_ms > 0 and not self._have_listeners_changed() else 0
 
     def probe(self, serial: str, sans: Sequence[str], deadline_ms: Millis | None) -> ProbeResult:
-        """Return the first fault, if any. A deadline gives the service time to switch."""
-        last = self._verdict
-        if (
-            last
-            and last.served
-            and last.served_serial == serial
-            and not deadline_ms
-            and self._are_next_paths_unchanged(serial)
-        ):
+        """Return the first fault, if any. A deadline gives the service time to switch.
+
+        A probe for a new serial or with a deadline, even a past one, always connects.
+        """
+        last = self._verdict if self._verdict and self._verdict.expected_serial == serial else None
+        probe_all = functools.partial(self._probe_all, serial, sans)
+        self._connections = 0
+        if deadline_ms:
+            result = self._prober.poll(probe_all, deadline_ms)
+        elif last and self.get_delay_ms():
             return last
-        probe_all = functools.partial(
-            self._probe_all, serial, list_server_names(self._target, sans)
-        )
-        self._verdict = self._prober.poll(probe_all, deadline_ms) if deadline_ms else probe_all()
-        return self._verdict
+        elif last and last.served and self._are_next_paths_unchanged(serial):
+            result = last
+        else:
+            result = probe_all()
+        self._verdict = result
+        self._probed_ms = boottime_ms()
+        if last is None or deadline_ms or result.served != last.served:
+            self._changed_ms = self._probed_ms
+            self._connections = min(self._connections, 1)  # an event only restarts the interval
+        self._budget.charge(self._connections)
+        return result
+
+    def _connect(self, target: str, serial: str, name: str) -> ProbeResult:
+        result = self._prober.probe_target(target, serial, name)
+        if REFUSED not in result.problem:
+            self._connections += 1
+        return result
+
+    def _have_listeners_changed(self) -> bool:
+        return _find_listeners(self._target) != self._listeners
 
     def _are_next_paths_unchanged(self, serial: str) -> bool:
         self._checks += 1
-        if (
-            self._checks % CHECKS_PER_CYCLE == 0
-            and _find_listeners(self._target) != self._listeners
-        ):
+        is_early = self._budget.get_delay_ms() > 0
+        if (is_early or self._checks % CHECKS_PER_CYCLE == 0) and self._have_listeners_changed():
             return False
-        for _ in range(math.ceil(len(self._paths) / CHECKS_PER_CYCLE)):
+        count = 1 if self._budget.is_quiet else math.ceil(len(self._paths) / CHECKS_PER_CYCLE)
+        for _ in range(count):
             self._paths.rotate(-1)
             name, before = self._paths[0]
-            if self._prober.probe_target(before.target, serial, name) != before:
+            if self._connect(before.target, serial, name) != before:
                 return False
         return True
 
-    def _probe_all(self, serial: str, names: Sequence[str]) -> ProbeResult:
+    def _probe_all(self, serial: str, sans: Sequence[str]) -> ProbeResult:
         self._listeners = _find_listeners(self._target)
+        paths = list_paths(self._target, sans)
+        names = [path.name for path in paths if path.target == self._target]
         unknown = self._find_unknown_names(serial, names)
         self._paths = deque(unknown.items())
         result = ProbeResult(self._target, serial, serial)
-        if known := [name for name in names if name not in unknown]:
-            result = self._probe_names(serial, known)
+        if known := [path for path in paths if path.name not in unknown]:
+            result = self._probe_paths(serial, known)
         if not unknown or not result.served:
             return result
         domain = next(iter(unknown)).partition(".")[2]
@@ -122,7 +170,7 @@ class ClientPaths:
             line = f"{self._target} {name}"
             if not name.startswith(f"{WILDCARD_LABEL}.") or line in served:
                 continue
-            result = self._prober.probe_target(self._target, serial, name)
+            result = self._connect(self._target, serial, name)
             if result.served:
                 served.append(line)
                 with contextlib.suppress(OSError):
@@ -131,24 +179,26 @@ class ClientPaths:
                 unknown[name] = result
         return unknown
 
-    def _probe_names(self, serial: str, names: Sequence[str]) -> ProbeResult:
-        main = self._sample(self._target, serial, names[0])
+    def _probe_paths(self, serial: str, paths: Sequence[ClientPath]) -> ProbeResult:
+        main = self._sample(paths[0].target, serial, paths[0].name)
         if not main.served:
             return main
-        self._paths.append((names[0], main))
+        self._paths.append((paths[0].name, main))
         remarks = [main.remark]
-        for target in (self._target, *self._listeners.lan_targets):
-            for name in names[1:] if target == self._target else names:
-                probe = self._sample if name == names[0] else self._prober.probe_target
-                result = probe(target, serial, name)
-                if name == names[0] and not result.served_serial:
-                    # A firewall may admit only other hosts.
-                    remarks.append(describe_served_certificate_mismatch(result))
-                    break
-                if not result.served:
-                    path = f"{name} at {target}" if name else target
-                    return replace(result, target=path, rollback_helps=False, is_partial=True)
-                self._paths.append((name, result))
+        answering, silent = {paths[0].target}, set()
+        for path in paths[1:]:
+            if path.target in silent:
+                continue
+            probe = self._connect if path.target in answering else self._sample
+            result = probe(path.target, serial, path.name)
+            if result.served:
+                answering.add(path.target)
+                self._paths.append((path.name, result))
+            elif result.served_serial or path.target in answering:
+                return replace(result, target=str(path), rollback_helps=False, is_partial=True)
+            else:  # a firewall may admit only other hosts
+                silent.add(path.target)
+                remarks.append(describe_served_certificate_mismatch(result))
         if self._listeners.is_loopback_only:
             remarks.append(
                 f"{self._target} listens only on loopback, so other hosts cannot connect"
@@ -157,10 +207,10 @@ class ClientPaths:
 
     def _sample(self, target: str, serial: str, name: str) -> ProbeResult:
         """Probe one path, and repeatedly if several sockets could answer."""
-        first = self._prober.probe_target(target, serial, name)
+        first = self._connect(target, serial, name)
         is_uncertain = self._listeners.is_shared and first.served_serial
         for _ in range(SHARED_PORT_SAMPLES if is_uncertain else 0):
-            other = self._prober.probe_target(target, serial, name)
+            other = self._connect(target, serial, name)
             if not other.served_serial:
                 break
             if other.served != first.served:
@@ -170,11 +220,19 @@ class ClientPaths:
         return first
 
 
+def list_paths(target: str, sans: Sequence[str]) -> list[ClientPath]:
+    """Return a service's client paths, including this host's LAN addresses.
+
+    A port on loopback is not sought at an address that this host lacks, such as a router's.
+    """
+    if is_loopback(parse_tls_probe_target(target).host):
+        sans = list(filter(addresses.is_local_address, sans))
+    return list_client_paths(target, sans, _find_listeners(target).lan_targets)
+
+
 def list_lan_targets(target: str) -> set[str]:
     """Return a local port at the LAN addresses, and at a global IPv6 address beside them."""
-    parsed = parse_tls_probe_target(target)
-    routed = (replace(parsed, host=one).url for one in addresses.routed_addresses() if ":" in one)
-    return {*_find_listeners(target).lan_targets, *routed}
+    return set(_find_listeners(target).lan_targets)
 
 
 def _find_listeners(target: str) -> _Listeners:
@@ -183,21 +241,21 @@ def _find_listeners(target: str) -> _Listeners:
     bound = listeners.list_addresses(parsed.port)
     is_shared = len(set(bound)) < len(bound)
     if parsed.host != LOCAL_HOST or parsed.is_loopback_only:
-        return _Listeners(is_shared=is_shared and parsed.host in map(str, bound))
+        return _Listeners(is_shared=is_shared and parsed.host in map(str, bound), count=len(bound))
     if all(each.is_loopback for each in bound):
-        return _Listeners((), is_shared, is_loopback_only=bool(bound))
+        return _Listeners((), is_shared, is_loopback_only=bool(bound), count=len(bound))
     wildcards = {each.version for each in bound if each.is_unspecified}
     lan = [
         replace(parsed, host=address).url
         for address in _detect_addresses(boottime_ms() // CHECK_INTERVAL_MS)
         if address in map(str, bound) or wildcards & ({6} if ":" in address else {4, 6})
     ]
-    return _Listeners(tuple(lan[:LAN_ADDRESSES_MAX]), is_shared)
+    return _Listeners(tuple(lan[:LAN_ADDRESSES_MAX]), is_shared, count=len(bound))
 
 
 @functools.lru_cache(maxsize=1)
 def _detect_addresses(_period: int) -> tuple[str, ...]:
     try:
-        return addresses.detect_addresses()
+        return tuple(dict.fromkeys((*addresses.routed_addresses(), *addresses.detect_addresses())))
     except OSError:
         return addresses.routed_addresses()

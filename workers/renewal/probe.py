@@ -20,6 +20,7 @@ from broker.host.tls_probe import Refusals, fetch_presented_chains
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.units import Millis, UnixSeconds
 from broker.wire.work import PresentedChain
+from workers.renewal import port_budget
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.logic import ProbeResult, ServedCertificate, judge_served_certificates
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
@@ -155,6 +156,7 @@ def fetch_served_certificate(
         timeout_s=TIMEOUT_S,
         total_s=TARGET_TIMEOUT_MS / 1000,
         refusals=_refusals,
+        is_quiet=parsed.is_quiet or port_budget.is_quiet(target),
     )
     if not chains:
         return ServedCertificate(problem=error_text.removeprefix(f"{parsed.host}: "))
