@@ -8,13 +8,20 @@ import contextlib
 import os
 import re
 import select
+from datetime import datetime
 from pathlib import Path
 
 import msgspec
 
-from broker.clock import monotonic_ms
+from broker.clock import monotonic_ms, wall_clock_s
 from broker.deploy import commands, programs, units
-from broker.deploy.messages import DeployRequest, DeployResult, Destination
+from broker.deploy.messages import (
+    CRASH_WINDOW_MS,
+    Activity,
+    DeployRequest,
+    DeployResult,
+    Destination,
+)
 from broker.deploy.units import ReloadError
 from broker.errors import MalformedMessageError
 from broker.wire.json_files import decode_json
@@ -23,9 +30,14 @@ ENGINES = ("docker", "podman")
 INSPECT_MS = 20_000
 STOP_CODES = frozenset({0, 130, 137, 143})
 """How a container exits when it is told to stop."""
+LOOP_RESTARTS_MIN = 2
 _COMPOSE_UP = re.compile(r"docker[- ]compose (.* )?up ")
 _SHELL = re.compile(rb"([^\0]*/)?([bd]a)?sh\0")
 _SERVICE = re.compile(r"/system\.slice/(?:[^/\n]+\.slice/)*([^/\n]+\.service)$", re.MULTILINE)
+
+
+class NoContainerError(ReloadError):
+    """The engine works, and has no container of that name."""
 
 
 class State(msgspec.Struct, frozen=True, rename="pascal"):
@@ -34,6 +46,7 @@ class State(msgspec.Struct, frozen=True, rename="pascal"):
     status: str
     exit_code: int = 0
     pid: int = 0
+    started_at: datetime | None = None
 
     @property
     def has_crashed(self) -> bool:
@@ -85,6 +98,16 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
     network_settings: Network = Network()
     host_config: HostConfig = HostConfig()
 
+    @property
+    def activity(self) -> Activity:
+        state = self.state
+        if state.status != "running":
+            return "crashing" if state.status == "restarting" or state.has_crashed else "stopped"
+        # A program that takes a while to crash is running nearly all the time.
+        age_s = wall_clock_s() - (state.started_at.timestamp() if state.started_at else 0)
+        is_looping = self.restart_count >= LOOP_RESTARTS_MIN and age_s * 1000 < CRASH_WINDOW_MS
+        return "crashing" if is_looping else "running"
+
     def find_directory(self, directory: str) -> str:
         """Return where the container sees a directory of the host, or ""."""
         real = Path(os.path.realpath(directory))
@@ -122,15 +145,34 @@ def is_engine_stopped(engine: str) -> bool:
 
 def inspect(engine: str, name: str) -> Container:
     """Return the container with exactly this name, or raise `ReloadError`."""
-    output = _run(engine, INSPECT_MS, "container", "inspect", name)
     try:
-        found = decode_json(output, list[Container])
+        found = decode_json(_run(engine, INSPECT_MS, "container", "inspect", name), list[Container])
+    except ReloadError as error:
+        if "no such container" not in str(error).lower():
+            raise
+        found = []
     except MalformedMessageError:
         raise ReloadError(f"{engine} did not describe the container {name}") from None
     # The engines also take a name such as `db` for the start of another container's ID.
     if not found or found[0].name.removeprefix("/") != name:
-        raise ReloadError(f"{Path(engine).name} has no container with the name {name}")
+        raise NoContainerError(f"{Path(engine).name} has no container with the name {name}")
     return found[0]
+
+
+def _find(destination: Destination) -> Container | None:
+    """Return a service's container. `compose down` and Quadlet stop one by removing it."""
+    if is_engine_stopped(destination.engine):
+        return None
+    try:
+        return inspect(destination.engine, destination.container)
+    except NoContainerError:
+        return None
+
+
+def observe(destination: Destination) -> Activity:
+    """Return what a service's container does, or raise `ReloadError`."""
+    container = _find(destination)
+    return container.activity if container else "stopped"
 
 
 def reload(destination: Destination, request: DeployRequest) -> DeployResult:
@@ -138,9 +180,8 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
     engine, name, directory = destination.engine, destination.container, destination.directory
     touched: tuple[str, ...] = ()
     try:
-        if is_engine_stopped(engine):
+        if (before := _find(destination)) is None:
             return DeployResult(is_skipped=True)
-        before = inspect(engine, name)
         is_broken = name in request.broken and before.state.has_crashed
         if before.state.status not in {"running", "restarting"} and not is_broken:
             return DeployResult(is_skipped=True)
@@ -149,8 +190,16 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
                 return DeployResult(is_skipped=True)
             detail = f"the container {name} does not mount the directory {directory}"
             return DeployResult("reload", f"{detail}; add it to the container's volumes")
+        needs_restart = not destination.command or before.state.status != "running"
+        if needs_restart and (unit := find_unit(before)):
+            detail = f"did not restart the container {name}, because {unit} now manages it"
+            advice = f"repeat sudo certmesh cert add {request.label}, and"
+            return DeployResult("reload", f"{detail}; {advice} {advise(engine, before, unit)}")
         touched = (name,)
-        _load(destination, before)
+        if needs_restart:
+            _restart_with_network_users(engine, before, destination.timeout_ms)
+        else:
+            _run_command(destination, before)
     except ReloadError as error:
         detail = f"cannot reload the container {name}: {error}"
         broken = touched or request.broken
@@ -161,22 +210,40 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
     return DeployResult(reloaded=touched)
 
 
-def _load(destination: Destination, before: Container) -> None:
-    engine, name, timeout_ms = destination.engine, destination.container, destination.timeout_ms
-    if not destination.command or before.state.status != "running":
-        # Once a unit has recreated the container, nothing refers to it any more.
-        affected = [(one, find_unit(one)) for one in (before, *list_network_users(engine, before))]
-        for number, (container, unit) in enumerate(affected):
-            if not unit:
-                _restart(engine, container, timeout_ms)
-            elif all(unit != earlier for _, earlier in affected[:number]):
-                _restart_unit(engine, container, unit, timeout_ms)
-    elif _has_deleted_mount(before, destination.directory):
-        command = f"{Path(engine).name} restart {name}"
+def advise(engine: str, container: Container, unit: str) -> str:
+    """Return how to change the `cert add` of a container that `unit` manages.
+
+    The unit may remove a container that rejects its certificate. Only with `--restart` does root
+    then know which unit a rollback may start.
+    """
+    advice = "add a COMMAND that reloads it"
+    if list_network_users(engine, container):
+        return f"{advice}; a restart would cut off the containers that share its network"
+    return (
+        f"{advice}, or mount a directory DIR and use instead of --container: --to DIR --user UID "
+        f"--restart {unit} --probe PORT --probe-wait 2m --hook-timeout 2m"
+    )
+
+
+def _run_command(destination: Destination, container: Container) -> None:
+    engine = destination.engine
+    if _has_deleted_mount(container, destination.directory):
+        command = f"{Path(engine).name} restart {destination.container}"
         raise ReloadError(f"it still mounts a deleted directory; run {command}")
-    else:
-        _run(engine, timeout_ms, "exec", before.id, *destination.command)
-        _require_running(engine, before)
+    _run(engine, destination.timeout_ms, "exec", container.id, *destination.command)
+    _require_running(engine, container)
+
+
+def _restart_with_network_users(engine: str, container: Container, timeout_ms: int) -> None:
+    users = [(user, find_unit(user)) for user in list_network_users(engine, container)]
+    _restart(engine, container, timeout_ms)
+    restarted_units = set()
+    for user, unit in users:
+        if not unit:
+            _restart(engine, user, timeout_ms)
+        elif unit not in restarted_units:
+            restarted_units.add(unit)
+            _restart_unit(engine, user, unit, timeout_ms)
 
 
 def _restart_unit(engine: str, container: Container, unit: str, timeout_ms: int) -> None:
@@ -244,18 +311,27 @@ def find_unit(container: Container) -> str:
             if (state := units.show([label], INSPECT_MS / 1000)[0]).is_running:
                 return state.id
     attached = rf"\S*(docker|podman) .*(--name[ =]|\b(start|wait|attach) (-\S+ )*){name} "
-    project = labels.get("com.docker.compose.project.working_dir")
+    project = labels.get("com.docker.compose.project.working_dir", "")
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):
             line = (process / "cmdline").read_text(errors="replace").replace("\0", " ")
-            is_its_project = (
-                project
-                and _COMPOSE_UP.search(line)
-                and (f"{project}/" in line or (process / "cwd").samefile(project))
-            )
-            if (is_its_project or re.match(attached, line)) and (unit := _read_unit(process)):
+            is_attached = re.match(attached, line)
+            is_compose = project and _COMPOSE_UP.search(line)
+            unit = _read_unit(process) if is_attached or is_compose else ""
+            if unit and (is_attached or f"{project}/" in line or _runs_project(process, project)):
                 return unit
     return ""
+
+
+def _runs_project(process: Path, project: str) -> bool:
+    """Return whether a Compose process works in the project's directory, or names a file there."""
+    # The root helper's own capabilities do not let it read another process's directory.
+    readlink = [programs.find("readlink"), "-nv", str(process / "cwd")]
+    directory = Path(os.fsdecode(commands.run(readlink, INSPECT_MS, {})))
+    words = re.split(r"[\0= ]", os.fsdecode((process / "cmdline").read_bytes()))
+    paths = {Path(os.path.realpath(directory / word)) for word in ("", *words)}
+    parents = {path.parent for path in paths if path.suffix in {".yaml", ".yml"}}
+    return Path(os.path.realpath(project)) in paths | parents
 
 
 def _read_unit(process: Path) -> str:

@@ -1,5 +1,7 @@
 """Where a service's files go, and the request that puts them there."""
 
+from typing import Literal
+
 import msgspec
 
 from broker.wire.base import RedactedRepr
@@ -7,6 +9,9 @@ from broker.wire.deployments import DeploymentStep
 
 CRASH_WINDOW_MS = 60_000
 """A crash this soon after a reload is blamed on the reload."""
+
+Activity = Literal["running", "stopped", "crashing", "unknown"]
+"""What a service's units or container do. `crashing` includes having crashed and stayed down."""
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -75,6 +80,7 @@ class DeployRequest(
         broken: Units to start if they have failed, because this deployment was the cause.
         watched: An earlier reload. A unit that crashed soon after it counts as broken.
         recover: Copy and reload nothing, and only start the broken units.
+        observe: Change nothing, and only report the service's `Activity`.
     """
 
     label: str
@@ -86,6 +92,7 @@ class DeployRequest(
     broken: tuple[str, ...] = ()
     watched: Reload | None = None
     recover: bool = False
+    observe: bool = False
 
 
 class DeployResult(msgspec.Struct, frozen=True):
@@ -94,7 +101,8 @@ class DeployResult(msgspec.Struct, frozen=True):
     Attributes:
         reloaded: The units that should be running, and were told to load the files.
         broken: Those among them that have failed since.
-        is_skipped: The container was left alone, because it is stopped or lacks its mount so far.
+        is_skipped: The container was left alone, because it is stopped, removed or not set up yet.
+        activity: The answer to `observe`.
     """
 
     step: DeploymentStep = ""
@@ -103,3 +111,4 @@ class DeployResult(msgspec.Struct, frozen=True):
     reloaded: tuple[str, ...] = ()
     broken: tuple[str, ...] = ()
     is_skipped: bool = False
+    activity: Activity = "unknown"

@@ -10,14 +10,22 @@ from collections.abc import Sequence
 
 import msgspec
 
-from broker.deploy.messages import CRASH_WINDOW_MS, DeployRequest, DeployResult, Destination
+from broker.deploy.messages import (
+    CRASH_WINDOW_MS,
+    Activity,
+    DeployRequest,
+    DeployResult,
+    Destination,
+)
 from broker.errors import MeshError
 from broker.host import tools
 
 SETTLE_MS = 1_000
 """How long a unit must survive. systemctl returns before most services have read their files."""
-STOP_STATUSES = frozenset({"130", "143"})
-"""How a JVM or a shell exits after SIGINT or SIGTERM."""
+STOP_STATUSES = frozenset({"0", "130", "143"})
+"""How a process exits when it is told to stop. A JVM or a shell adds 128 to the signal."""
+STOP_SIGNALS = frozenset({"2", "15"})
+CLD_KILLED = "2"
 
 
 class ReloadError(Exception):
@@ -35,9 +43,12 @@ class Unit(msgspec.Struct, frozen=True, rename="pascal"):
     can_reload: str = ""
     consists_of: str = ""
     propagates_reload_to: str = ""
+    exec_main_code: str = ""
     exec_main_status: str = ""
     exec_main_exit_timestamp_monotonic: str = "0"
     active_exit_timestamp_monotonic: str = "0"
+    active_enter_timestamp_monotonic: str = "0"
+    inactive_exit_timestamp_monotonic: str = "0"
     type: str = ""
     remain_after_exit: str = ""
     user: str = ""
@@ -57,19 +68,50 @@ class Unit(msgspec.Struct, frozen=True, rename="pascal"):
     def is_running(self) -> bool:
         return self.active_state in {"active", "reloading", "activating"} and not self.has_failed
 
-    def has_crashed_near(self, at_ms: int) -> bool:
-        """Return whether the unit failed by itself, within `CRASH_WINDOW_MS` of a time.
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the unit failed because its process ended without being told to.
 
-        `systemctl stop` takes a unit out of the active state before its process exits. In a crash,
-        the process exits first.
+        `systemctl stop` takes a unit out of the active state before its process exits. After a
+        tool such as `pg_ctl stop`, the process exits first but cleanly, and only ExecStop fails.
         """
+        stops = STOP_SIGNALS if self.exec_main_code == CLD_KILLED else STOP_STATUSES
         exited_us = int(self.exec_main_exit_timestamp_monotonic)
+        has_exited_first = 0 < exited_us <= int(self.active_exit_timestamp_monotonic)
+        return self.has_failed and has_exited_first and self.exec_main_status not in stops
+
+    @property
+    def has_failed_to_start(self) -> bool:
+        started_us = int(self.inactive_exit_timestamp_monotonic)
+        return self.has_failed and started_us > int(self.active_enter_timestamp_monotonic)
+
+    @property
+    def activity(self) -> Activity:
+        if self.is_task or self.active_state == "deactivating":
+            return "unknown"
+        if self.is_running:
+            return "running"
+        is_unwell = self.sub_state == "auto-restart" or self.result in {"watchdog", "oom-kill"}
         return (
-            self.has_failed
-            and self.exec_main_status not in STOP_STATUSES
-            and 0 < exited_us <= int(self.active_exit_timestamp_monotonic)
-            and abs(exited_us // 1000 - at_ms) <= CRASH_WINDOW_MS
+            "crashing" if is_unwell or self.has_crashed or self.has_failed_to_start else "stopped"
         )
+
+    def has_crashed_near(self, at_ms: int) -> bool:
+        """Return whether the unit crashed within `CRASH_WINDOW_MS` of a time."""
+        exited_ms = int(self.exec_main_exit_timestamp_monotonic) // 1000
+        return self.has_crashed and abs(exited_ms - at_ms) <= CRASH_WINDOW_MS
+
+
+def observe(destination: Destination, request: DeployRequest) -> Activity:
+    """Return what the units do. They are crashing if one is, and stopped if all are."""
+    in_use = (*request.broken, *(request.watched.units if request.watched else ()))
+    found: set[Activity] = set()
+    for name in destination.units:
+        units = _expand(name, destination.timeout_ms / 1000)
+        used = [unit for unit in units if unit.is_running or unit.id in in_use]
+        found.update(unit.activity for unit in used or units)
+    precedence: tuple[Activity, ...] = ("crashing", "running", "unknown", "stopped")
+    return min(found, key=precedence.index) if found else "unknown"
 
 
 def reload(destination: Destination, request: DeployRequest) -> DeployResult:
@@ -103,8 +145,8 @@ def show(names: Sequence[str], timeout_s: float) -> list[Unit]:
     ]
 
 
-def _select(name: str, request: DeployRequest, timeout_s: float) -> list[Unit]:
-    """Return the units behind a name that are running or may be started."""
+def _expand(name: str, timeout_s: float) -> list[Unit]:
+    """Return the units behind a name."""
     main = show([name], timeout_s)[0]
     if main.load_state == "not-found":
         raise ReloadError(f"the unit {main.id} is not installed")
@@ -112,7 +154,12 @@ def _select(name: str, request: DeployRequest, timeout_s: float) -> list[Unit]:
     # restarting it would start those that were stopped.
     names = set(main.consists_of.split()) & set(main.propagates_reload_to.split())
     parts = show(sorted(names), timeout_s)
-    units = parts if parts and main.sub_state == "exited" else [main, *parts]
+    return parts if parts and main.sub_state == "exited" else [main, *parts]
+
+
+def _select(name: str, request: DeployRequest, timeout_s: float) -> list[Unit]:
+    """Return the units behind a name that are running or may be started."""
+    units = _expand(name, timeout_s)
     # A failed instance beside a running one is probably unused.
     may_start = request.is_adding and not any(unit.is_running for unit in units)
     return [

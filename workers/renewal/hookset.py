@@ -19,6 +19,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from broker.clock import wall_clock_s
+from broker.deploy.messages import Activity
 from broker.display.formatting import format_rfc3339
 from broker.errors import SettingsError
 from broker.runtime.log_events import EventName
@@ -59,7 +60,7 @@ class HookSet:
     """
 
     is_reload_skipped = False
-    """The last run left the service alone, so it cannot have changed what a port serves."""
+    """The last deployment left the service alone, so it cannot have changed what a port serves."""
 
     def __init__(
         self,
@@ -104,6 +105,10 @@ class HookSet:
     def run_after_rollback(self, event: str, environment: Mapping[str, str]) -> list[HookRun]:
         """Run the deploy hooks for the restored certificate."""
         return self.run("deploy", event, environment, retry=False)
+
+    def observe(self) -> Activity:
+        """Return what the service's units or container do now. This may start a process."""
+        return "unknown"
 
     def clear_finished_hook_attempts(self) -> None:
         """Clear the records of finished certificate hooks, at the start or end of a deployment."""

@@ -1,13 +1,19 @@
 """Docker and Podman inside a systemd container, with an image made from Debian's own programs."""
 
+import json
+
 from tests.system.packaging import debian_host
 from tests.system.packaging.deployment_site import Site
 
 # Neither engine may change the shared kernel, raise a limit, or stack another overlay.
+# Without `dns`, which is its own bridge here, Docker would fall back to public servers.
 PREPARE = """
 rm -rf /usr/local/bin/docker /var/lib/docker /var/lib/containers /etc/docker
 mkdir -p /etc/docker /etc/containers
-echo '{"iptables": false, "ip-forward": false, "storage-driver": "vfs"}' >/etc/docker/daemon.json
+cat >/etc/docker/daemon.json <<END
+{"iptables": false, "ip-forward": false, "storage-driver": "vfs",
+ "bip": "172.17.0.1/16", "dns": ["172.17.0.1"]}
+END
 for unit in containerd docker; do
     mkdir -p /etc/systemd/system/$unit.service.d
     printf '[Service]\\nExecStartPre=\\nLimitNOFILE=4096\\n' \
@@ -69,9 +75,8 @@ def install(site: Site, *engines: str) -> None:
 
 def create(site: Site, engine: str, label: str, port: int, options: str = "") -> None:
     """Create or recreate a container, which runs nginx if it starts with its certificate."""
-    site.shell(f"mkdir -p /srv/{label}; {engine} rm -f {label} || true")
-    site.write(f"/srv/{label}/nginx.conf", NGINX.format(label=label, port=port))
-    site.write(f"/srv/{label}/start", START.format(label=label))
+    site.shell(f"{engine} rm -f {label} || true")
+    _configure(site, label, port)
     site.shell(
         f"cd /; systemd-run --scope {engine} run -d --pull never --name {label} --stop-timeout 1 "
         f"{OPTIONS[engine].format(port=port)} -v /srv/{label}:/etc/nginx {options} "
@@ -82,3 +87,27 @@ def create(site: Site, engine: str, label: str, port: int, options: str = "") ->
 def inspect(site: Site, engine: str, label: str, field: str) -> str:
     template = f"{{{{.State.{field}}}}}"
     return site.host.check_output(engine, "container", "inspect", "-f", template, label).strip()
+
+
+def write_compose_file(site: Site, label: str, port: int) -> str:
+    """Describe a container like that of `create`, with its mount. Return its Compose command."""
+    files = f"/etc/ssl/certmesh/{label}"
+    service = {
+        "image": "web",
+        "container_name": label,
+        "command": "sh /etc/nginx/start",
+        "restart": "unless-stopped",
+        "stop_grace_period": "1s",
+        "network_mode": "bridge",
+        "ports": [f"{port}:{port}"],
+        "volumes": [f"/srv/{label}:/etc/nginx", f"{files}:{files}:ro"],
+    }
+    _configure(site, label, port)
+    site.write(f"/srv/{label}/compose.yaml", json.dumps({"services": {label: service}}))
+    return f"/usr/bin/docker-compose -f /srv/{label}/compose.yaml"
+
+
+def _configure(site: Site, label: str, port: int) -> None:
+    site.shell(f"mkdir -p /srv/{label}")
+    site.write(f"/srv/{label}/nginx.conf", NGINX.format(label=label, port=port))
+    site.write(f"/srv/{label}/start", START.format(label=label))

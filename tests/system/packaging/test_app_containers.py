@@ -62,8 +62,42 @@ def test_container_is_renewed_unless_it_is_stopped_or_removed(site, engine, comm
     assert engines.inspect(site, engine, label, "Status") == "exited"
     eventually(lambda: site.get_deployment(label)["state"] == "waiting")
     site.host.check_output(engine, "rm", label)
-    assert site.host.run(*MEMBER, "cert", "renew", label).returncode == Exit.FAILED
-    eventually(lambda: site.get_deployment(label)["step"] == "reload")
+    site.renew(label)
+    eventually(lambda: site.get_deployment(label)["state"] == "waiting")
+
+
+def test_containers_and_root_commands_need_no_system_bus(site):
+    deploy(site, "docker", "lean")
+    site.shell("systemctl mask --now dbus.socket dbus.service; rm -f /run/dbus/system_bus_socket")
+    try:
+        site.add("lean", f"--container lean --probe {PORT}")
+        assert site.renew("lean") == site.fetch_serial("lean", PORT)
+        site.add("mark", "--run-as root -- touch /srv/marked")
+        assert site.host.path_exists("/srv/marked")
+    finally:
+        site.shell("systemctl unmask dbus.socket dbus.service; systemctl start dbus lab.target")
+
+
+def test_stack_that_a_unit_has_taken_over_survives_and_the_advice_works(site):
+    debian_host.install_debian_packages(site.host, "docker-compose")
+    site.shell(f"{engines.write_compose_file(site, 'stack', PORT)} up -d")
+    site.add("stack", f"--container stack --probe {PORT}")
+    serial = site.fetch_serial("stack", PORT)
+    started = engines.inspect(site, "docker", "stack", "StartedAt")
+    commands = "ExecStart=/usr/bin/docker-compose up\nExecStop=/usr/bin/docker-compose down"
+    site.add_unit("stack", f"Type=exec\nWorkingDirectory=/srv/stack\n{commands}")
+    site.shell("systemctl start stack")
+
+    done = site.host.run(*MEMBER, "cert", "renew", "stack")
+    assert done.returncode == Exit.FAILED
+    assert "--restart stack.service" in done.stderr
+    assert engines.inspect(site, "docker", "stack", "StartedAt") == started
+    assert site.fetch_serial("stack", PORT) == serial
+
+    options = f"--restart stack.service --probe {PORT} --probe-wait 2m --hook-timeout 2m"
+    site.add("stack", f"--to /etc/ssl/certmesh/stack --user 0 {options}")
+    assert site.renew("stack") == site.fetch_serial("stack", PORT)
+    site.shell("systemctl disable --now stack")
 
 
 def test_container_that_rejects_a_renewal_is_started_with_the_previous_certificate(site):

@@ -1,5 +1,6 @@
 """When a container is restarted, and when root's command runs."""
 
+from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import msgspec
@@ -7,8 +8,10 @@ import pytest
 
 from broker.cli.commands.certificates.services import container as service_container
 from broker.cli.doctor.runner import CHECKS
-from broker.deploy import commands, containers, units
+from broker.clock import wall_clock_s
+from broker.deploy import commands, containers, steps, units
 from broker.deploy.containers import Container, Mount, State
+from broker.deploy.messages import DeployRequest, Destination
 from broker.errors import ConflictError
 from broker.settings.sections import HookSettings
 from tests.support.mesh.in_process_mesh import install_fake_clock
@@ -60,12 +63,12 @@ def test_only_a_running_or_crashing_container_is_touched(harness, engine, status
     assert engine.calls == calls
 
 
-@pytest.mark.parametrize("change", [{"name": "/other"}, {"mounts": []}])
-def test_renewal_fails_for_another_container_or_a_lost_mount(harness, engine, change):
+@pytest.mark.parametrize(("change", "step"), [({"name": "/other"}, ""), ({"mounts": []}, "reload")])
+def test_renewal_skips_another_container_and_fails_for_a_lost_mount(harness, engine, change, step):
     harness.add(restart=True, **engine.options)
     vars(engine).update(change)
     harness.add(restart=True, renew=True, **engine.options)
-    assert (harness.report.step, engine.calls) == ("reload", ["restart"])
+    assert (harness.report.step, engine.calls) == (step, ["restart"])
 
 
 def test_container_that_is_stopped_after_a_failed_command_stays_stopped(harness, engine):
@@ -116,3 +119,27 @@ def test_advice_does_not_restart_only_the_owner_of_a_shared_network(monkeypatch)
     with pytest.raises(ConflictError) as refusal:
         service_container._require_restartable("docker", app)
     assert "--restart" not in refusal.value.hint
+
+
+def test_container_that_a_unit_has_taken_over_is_not_restarted(harness, engine, monkeypatch):
+    harness.add(restart=True, **engine.options)
+    monkeypatch.setattr(containers, "find_unit", lambda _: "stack.service")
+    assert "--restart stack.service" in harness.add(restart=True, renew=True, **engine.options)
+    assert engine.calls == ["restart"]
+
+
+@pytest.mark.parametrize(
+    ("restarts", "age_s", "activity"), [(1, 0, "running"), (2, 0, "crashing"), (9, 90, "running")]
+)
+def test_running_container_is_crashing_while_its_engine_restarts_it(restarts, age_s, activity):
+    state = State("running", started_at=datetime.fromtimestamp(wall_clock_s() - age_s, UTC))
+    assert Container("db01", "db", state, restarts).activity == activity
+
+
+@pytest.mark.parametrize(
+    ("error", "activity"), [("No such container: db", "stopped"), ("cannot connect", "unknown")]
+)
+def test_removed_container_differs_from_a_failing_engine(home, monkeypatch, error, activity):
+    monkeypatch.setattr(containers, "_run", Mock(side_effect=units.ReloadError(error)))
+    request = DeployRequest("wiki", {}, observe=True)
+    assert steps.run(Destination(container="db"), request, home).activity == activity

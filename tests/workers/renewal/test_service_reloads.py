@@ -10,6 +10,7 @@ from broker.cli.doctor.runner import CHECKS
 from broker.cli.service import unit_warnings
 from broker.clock import boottime_ms
 from broker.deploy import units
+from broker.deploy.messages import DeployRequest, Destination
 from broker.deploy.service import ServiceCertificateConfig
 from broker.wire.problems import ProblemCode
 from tests.support.mesh.in_process_mesh import install_fake_clock
@@ -22,9 +23,9 @@ from tests.support.workers.service_cert_harness import (
 )
 from tests.support.workers.small_ca import SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.logic import CRLTest
 from workers.renewal.services import crl_check
 from workers.renewal.services.renewer import NO_CRL
+from workers.renewal.services.site_logic import CRLTest
 
 
 class FakeSystemd:
@@ -100,25 +101,33 @@ def test_unit_that_a_renewal_broke_is_started_by_the_rollback_or_a_retry(harness
     assert (harness.renew_due_and_get_error(new_process=True), systemd.failed) == ("", set())
 
 
-def test_rollback_starts_a_unit_that_crashed_after_its_reload(harness, systemd, monkeypatch):
+@pytest.mark.parametrize("how", [{}, {"is_stopped": True}, {"status": 0}])
+def test_rollback_starts_a_unit_only_if_it_crashed(clock, harness, systemd, monkeypatch, how):
     harness.add(unit="app")
     reload = units.reload
 
     def reload_and_crash_later(*arguments):
         result = reload(*arguments)
-        systemd.failed.add("app")
+        systemd.fail("app", **how)
+        clock.advance(90_000)
         monkeypatch.setattr(units, "reload", reload)
         return result
 
     monkeypatch.setattr(units, "reload", reload_and_crash_later)
     assert harness.add(unit="app", renew=True, command=("/bin/false",))
-    assert not systemd.failed
+    assert bool(systemd.failed) == bool(how)
 
 
 @pytest.mark.parametrize("is_revoked_again", [False, True])
 @pytest.mark.parametrize(
     ("after_s", "how", "is_started"),
-    [(5, {}, True), (5, {"is_stopped": True}, False), (5, {"status": 143}, False), (90, {}, False)],
+    [
+        (5, {}, True),
+        (5, {"is_stopped": True}, False),
+        (5, {"status": 143}, False),
+        (5, {"status": 0}, False),
+        (90, {}, False),
+    ],
 )
 def test_unit_is_started_only_if_it_crashed_soon_after_a_reload(
     clock, harness, systemd, after_s, how, is_started, is_revoked_again
@@ -137,18 +146,43 @@ def test_unit_is_started_only_if_it_crashed_soon_after_a_reload(
     assert ("app" not in systemd.failed) == is_started
 
 
-def test_unit_that_keeps_crashing_is_reported_and_started_less_often(clock, harness, systemd):
+def test_unit_that_keeps_crashing_is_reported_and_started_three_times(clock, harness, systemd):
     harness.add(unit="app", more_units=("pool",))
     systemd.restarts.clear()
-    for _ in range(10):
+    for _ in range(30):
         if not systemd.failed:
             systemd.fail("app")
         clock.advance(60_000)
-        harness.renew_due_and_get_error()
-    assert (systemd.restarts, harness.report.step) == (["app"] * 4, "reload")
+        harness.renew_due_and_get_error(new_process=True)
+    assert (systemd.restarts, harness.report.step) == (["app"] * 3, "reload")
+    harness.publish_crl(7)
+    clock.advance(600_000)
+    assert harness.renew_due_and_get_error()
+    assert systemd.restarts[3:] == ["pool"]
     systemd.failed.clear()
     clock.advance(600_000)
     assert harness.renew_due_and_get_error() == ""
+
+
+EXITED = "ActiveState=failed ExecMainExitTimestampMonotonic=5 ActiveExitTimestampMonotonic=6"
+
+
+@pytest.mark.parametrize(
+    ("properties", "activity"),
+    [
+        ("ActiveState=activating", "running"),
+        ("ActiveState=inactive", "stopped"),
+        ("ActiveState=inactive Type=oneshot RemainAfterExit=no", "unknown"),
+        ("ActiveState=activating SubState=auto-restart Result=exit-code", "crashing"),
+        (f"{EXITED} ExecMainCode=1 ExecMainStatus=2", "crashing"),
+        (f"{EXITED} ExecMainCode=2 ExecMainStatus=2", "stopped"),
+        (f"{EXITED} ExecMainStatus=0", "stopped"),
+        (f"{EXITED} ExecMainStatus=0 InactiveExitTimestampMonotonic=7", "crashing"),
+    ],
+)
+def test_activity_of_a_unit(systemd, properties, activity):
+    systemd.properties["app"] = properties.split()
+    assert units.observe(Destination(unit="app"), DeployRequest("wiki", {})) == activity
 
 
 def test_each_unit_is_reloaded_but_not_an_unused_instance(harness, systemd):

@@ -10,56 +10,31 @@ import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from broker.clock import monotonic_ms, wall_clock_s
-from broker.deploy import steps
-from broker.deploy.files import KEYSTORE_PASSWORD, list_names
-from broker.deploy.messages import CRASH_WINDOW_MS, DeployRequest, DeployResult, Reload
-from broker.deploy.service import LOAD_RECORD_FILE, TRUST_RECORD_FILE, ServiceCertificateConfig
+from broker.clock import wall_clock_s
+from broker.deploy.files import list_names
+from broker.deploy.messages import Activity, DeployRequest, DeployResult
+from broker.deploy.service import TRUST_RECORD_FILE, ServiceCertificateConfig
 from broker.display.duration import Duration
-from broker.errors import MalformedMessageError
 from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
-from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
+from broker.runtime.files import replace_file_without_fsync
 from broker.runtime.metrics import MetricsRecorder
 from broker.runtime.paths import Paths
 from broker.runtime.unsafe_dirs import UNTRUSTED_BYTES_MAX
 from broker.settings.hooks import Stage
 from broker.settings.sections import HookSettings, Settings
-from broker.units import compute_backoff_ms
 from broker.wire.console_api import HookRun
-from broker.wire.json_files import decode_json
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
 from workers.renewal.logic import FailedStep
-from workers.renewal.services import helper_client, trust_changes
+from workers.renewal.services import trust_changes
+from workers.renewal.services.load_record import LoadRecordFile
+from workers.renewal.services.reloader import Reloader
 
 COMPARE_EVERY_S = 900
 """For files that only the root helper can see. Each comparison starts a process."""
-RECOVERY_MS_MAX = 600_000
-
-
-class LoadRecord(msgspec.Struct, frozen=True):
-    """What a service has loaded, and which of its units the next deployment may start.
-
-    `DeployRequest` and `DeployResult` describe the fields. `trust` is None if it is not known.
-    `edits_copies` means that the service's command changes or moves the files.
-    `keeps_trust_files` means that its last run left the CA and CRL files as they were.
-    `crashes` counts the consecutive reloads and starts that a unit has not survived.
-    `crl_digest` identifies the CRL of the last reload.
-    """
-
-    trust: trust_changes.TrustSummary | None = None
-    is_adding: bool = False
-    reloaded: tuple[str, ...] = ()
-    broken: tuple[str, ...] = ()
-    edits_copies: bool = False
-    watched: Reload | None = None
-    crashes: int = 0
-    keeps_trust_files: bool = False
-    crl_digest: str = ""
 
 
 class SharedReloads:
@@ -105,21 +80,21 @@ class ServiceHooks(HookSet):
         super().__init__(paths, settings, waiter, meter)
         self._config = config
         self._reloads = reloads
-        self._directory = paths.certificates / SERVICES_DIR / config.label
-        self._record = self._directory / TRUST_RECORD_FILE
-        self._load_file = self._directory / LOAD_RECORD_FILE
-        record = self._read_load_record()
-        self._edits_copies = record.edits_copies
+        directory = paths.certificates / SERVICES_DIR / config.label
+        self._delivered_file = directory / TRUST_RECORD_FILE
+        self._loaded = LoadRecordFile(directory)
+        self._reloader = Reloader(config, directory, waiter)
+        self._edits_copies = self._loaded.read().edits_copies
         self._copied_ahead: list[str] = []
         self.reload_count = 0
         self.on_reload: Callable[[], None] = lambda: None
 
     def begin_cert_add(self) -> None:
         """Let the next deployment do what only `cert add` may, even after a long approval."""
-        self._update_load_record(is_adding=True)
+        self._loaded.update(is_adding=True)
 
     def has_had_trust_files(self) -> bool:
-        return bool(self._read_record())
+        return bool(self._read_delivered())
 
     def needs_only_copies(self) -> bool:
         """Return whether the service can get CRLs without a certificate, as after `join --again`.
@@ -133,7 +108,7 @@ class ServiceHooks(HookSet):
         if not (self._config.place or trust_changes.may_reload(self._config)):
             return ""
         files = self._read_ca_and_crl_files()
-        delivered, current = self._read_record(), _digest(files)
+        delivered, current = self._read_delivered(), _digest(files)
         if delivered == current and not self._needs_reload(files, if_unknown=False):
             return ""
         return "ca_changed" if delivered and delivered[0] != current[0] else "crl_changed"
@@ -141,60 +116,38 @@ class ServiceHooks(HookSet):
     def copy_trust_files_ahead(self) -> None:
         """Copy changed CA and CRL files now, so that one reload can serve several services."""
         files = self._read_ca_and_crl_files()
-        if self._read_record() and self.find_pending_ca_or_crl_change_event():
+        if self._read_delivered() and self.find_pending_ca_or_crl_change_event():
             self._reloads.note_copy(self._config)
-            result = self._send(DeployRequest(self._config.label, files))
+            result = self._reloader.copy(files)
             self._copied_ahead = [] if result.step else _digest(files)
 
     def read_crl_versions(self) -> tuple[str, str]:
         """Return digests of the CRL that the service was last told to load, and of the node's."""
-        return self._read_load_record().crl_digest, _digest_crl(self._read_ca_and_crl_files())
+        return self._loaded.read().crl_digest, _digest_crl(self._read_ca_and_crl_files())
 
     def has_missed_revocations(self) -> bool:
         """Return whether the revoked certificates have changed since the last reload."""
-        loaded = self._read_load_record().trust
+        loaded = self._loaded.read().trust
         current = trust_changes.summarize(self._read_ca_and_crl_files())
         return loaded is not None and loaded.revocations != current.revocations
 
     def request_crl_reload(self) -> bool:
         """Make a reload due and return True, unless it would take a restart or is forbidden."""
-        loaded = self._read_load_record().trust
+        loaded = self._loaded.read().trust
         if loaded is None or self._config.restart or not trust_changes.may_reload(self._config):
             return False
-        self._update_load_record(trust=replace(loaded, revocations=""))
+        self._loaded.update(trust=replace(loaded, revocations=""))
         return True
 
     def _record_reload(self, trust_files: Mapping[str, bytes]) -> None:
         self.reload_count += 1
         self.on_reload()
-        self._update_load_record(
+        self._loaded.update(
             trust=trust_changes.summarize(trust_files), crl_digest=_digest_crl(trust_files)
         )
 
     def recover_crashed_units(self) -> str:
-        """Start the units that did not survive their last reload, once it is time to look.
-
-        Return an error if starting them has not helped, and otherwise "".
-        """
-        record = self._read_load_record() if self._config.unit else LoadRecord()
-        if (watched := record.watched) is None:
-            return ""
-        delay_ms = compute_backoff_ms(max(0, record.crashes - 1), CRASH_WINDOW_MS, RECOVERY_MS_MAX)
-        if not 0 <= monotonic_ms() - watched.at_ms < delay_ms:
-            request = DeployRequest(self._config.label, {}, watched=watched, broken=record.broken)
-            result = self._send(replace(request, recover=True))
-            if result.reloaded:
-                watched = Reload(result.reloaded, monotonic_ms())
-                self._update_load_record(
-                    watched=watched, broken=result.broken, crashes=record.crashes + 1
-                )
-            elif not result.step:
-                self._update_load_record(watched=None, broken=(), crashes=0)
-            record = self._read_load_record()
-        if record.crashes > 1 or (record.crashes and record.broken):
-            unit = (record.broken or watched.units)[0]
-            return f"{unit} keeps crashing since it was reloaded; see journalctl -u {unit}"
-        return ""
+        return self._reloader.recover_crashed_units()
 
     def stamp_copies(self) -> str:
         """Return a text that changes whenever the service's files should be compared again.
@@ -218,7 +171,7 @@ class ServiceHooks(HookSet):
         files = _read_certificate_files(live)
         if not self.find_pending_ca_or_crl_change_event():
             files |= self._read_ca_and_crl_files()
-        return not self._send(DeployRequest(self._config.label, files, verify=True)).step
+        return self._reloader.has_copies_of(files)
 
     @override
     def run(
@@ -226,97 +179,119 @@ class ServiceHooks(HookSet):
     ) -> list[HookRun]:
         if stage != "deploy":
             return []
-        label, trust_files = self._config.label, self._read_ca_and_crl_files()
-        is_deployment = event in DIRECTORY_EVENTS
-        live = Path(environment["CERTMESH_LIVE_DIR"])
-        files = (_read_certificate_files(live) if is_deployment else {}) | trust_files
-        reload = is_deployment or self._needs_reload(trust_files, if_unknown=True)
-        root_may_edit = bool(self._config.root_command)
-        reload = reload or (root_may_edit and self._has_undone_edits())
-        is_copied = not is_deployment and self._copied_ahead == _digest(trust_files)
-        result, self._copied_ahead = DeployResult(), []
-        if not is_copied or (reload and not self._reloads.covers(self._config)):
-            result = self._copy_and_reload(files, event, reload=reload)
-        self.is_reload_skipped = result.is_skipped
-        if result.step:
-            at, detail = wall_clock_s(), result.detail
-            return [FailedStep(at, label, event, 1, 0.0, output=detail, step=result.step)]
-        has_trust_files = bool(trust_files) and not result.kept_foreign_ca
-        runs = []
-        if is_deployment or (has_trust_files and (reload or self._has_undone_edits())):
-            runs = super().run(stage, event, environment, retry=retry)
-        if (runs or (root_may_edit and reload)) and self._config.place:
-            is_kept = not any(run.failed for run in runs) and self._are_unedited(trust_files)
-            self._update_load_record(keeps_trust_files=is_kept)
-        # A failed deployment is retried as a whole.
-        if has_trust_files and (is_deployment or not any(run.failed for run in runs)):
-            if reload:
-                self._record_reload(trust_files)
-            replace_file_without_fsync(self._record, " ".join(_digest(trust_files)).encode())
-        if is_deployment and self._config.place:
-            may_edit = root_may_edit or bool(self._config.command)
-            self._edits_copies = may_edit and not self.are_copies_current(live)
-            self._update_load_record(edits_copies=self._edits_copies)
-        return runs
+        if event in DIRECTORY_EVENTS:
+            return self._deploy_certificate(event, environment, retry=retry)
+        return self._deliver_trust_files(event, environment, retry=retry)
 
     @override
     def run_after_rollback(self, event: str, environment: Mapping[str, str]) -> list[HookRun]:
-        # A unit may have crashed long after its reload, so that only the probe noticed.
-        record = self._read_load_record()
-        with contextlib.suppress(OSError):
-            self._update_load_record(broken=record.reloaded or record.broken)
+        self._reloader.prepare_rollback()
         return super().run_after_rollback(event, environment)
+
+    @override
+    def observe(self) -> Activity:
+        return self._reloader.observe()
+
+    def _deploy_certificate(
+        self, event: str, environment: Mapping[str, str], *, retry: bool
+    ) -> list[HookRun]:
+        live = Path(environment["CERTMESH_LIVE_DIR"])
+        trust_files = self._read_ca_and_crl_files()
+        self._copied_ahead = []
+        result = self._copy_and_reload(_read_certificate_files(live) | trust_files, event)
+        self.is_reload_skipped = result.is_skipped
+        if result.step:
+            return [self._describe_failure(event, result)]
+        runs = self._run_command(event, environment, retry=retry)
+        self._record_trust_edits(trust_files, runs, has_reloaded=True)
+        # Even if the command has failed, because a deployment is retried as a whole.
+        if trust_files and not result.kept_foreign_ca:
+            self._record_delivery(trust_files, has_reloaded=True)
+        self._record_certificate_edits(live)
+        return runs
+
+    def _deliver_trust_files(
+        self, event: str, environment: Mapping[str, str], *, retry: bool
+    ) -> list[HookRun]:
+        files = self._read_ca_and_crl_files()
+        needs_root_command = bool(self._config.root_command) and self._has_undone_edits()
+        reload = needs_root_command or self._needs_reload(files, if_unknown=True)
+        result = self._finish_copy_and_reload(files, event, reload=reload)
+        if result.step:
+            return [self._describe_failure(event, result)]
+        if not files or result.kept_foreign_ca:
+            return []
+        needs_command = reload or self._has_undone_edits()
+        runs = self._run_command(event, environment, retry=retry) if needs_command else []
+        self._record_trust_edits(files, runs, has_reloaded=reload)
+        if not any(run.failed for run in runs):
+            self._record_delivery(files, has_reloaded=reload)
+        return runs
+
+    def _finish_copy_and_reload(
+        self, files: dict[str, bytes], event: str, *, reload: bool
+    ) -> DeployResult:
+        """Do what `copy_trust_files_ahead` and other services' reloads have left to do."""
+        is_copied = self._copied_ahead == _digest(files)
+        self._copied_ahead = []
+        if is_copied and (not reload or self._reloads.covers(self._config)):
+            return DeployResult()
+        if reload:
+            return self._copy_and_reload(files, event)
+        return self._reloader.copy(files, keep_foreign_ca=not self.has_had_trust_files())
+
+    def _copy_and_reload(self, files: dict[str, bytes], event: str) -> DeployResult:
+        is_deployment = event in DIRECTORY_EVENTS
+        is_new = not self.has_had_trust_files()
+        # An earlier release may have taken the `cert add`, and left no record.
+        is_first = event == "issued" and is_new and not self._loaded.path.exists()
+        is_adding = is_first or (is_deployment and self._loaded.read().is_adding)
+        request = DeployRequest(
+            self._config.label, files, reload=True, keep_foreign_ca=is_new, is_adding=is_adding
+        )
+        result = self._reloader.copy_and_reload(request, is_deployment=is_deployment)
+        if result.reloaded and not result.step:
+            self._reloads.note_reload(self._config)
+        return result
+
+    def _run_command(
+        self, event: str, environment: Mapping[str, str], *, retry: bool
+    ) -> list[HookRun]:
+        """Run the command that is not root's, with the limits and the log of any other hook."""
+        return super().run("deploy", event, environment, retry=retry)
+
+    def _describe_failure(self, event: str, result: DeployResult) -> FailedStep:
+        at, label = wall_clock_s(), self._config.label
+        return FailedStep(at, label, event, 1, 0.0, output=result.detail, step=result.step)
+
+    def _record_delivery(self, trust_files: Mapping[str, bytes], *, has_reloaded: bool) -> None:
+        if has_reloaded:
+            self._record_reload(trust_files)
+        replace_file_without_fsync(self._delivered_file, " ".join(_digest(trust_files)).encode())
+
+    def _record_trust_edits(
+        self, trust_files: dict[str, bytes], runs: list[HookRun], *, has_reloaded: bool
+    ) -> None:
+        has_command_run = runs or (has_reloaded and self._config.root_command)
+        if has_command_run and self._config.place:
+            is_kept = not any(run.failed for run in runs) and self._are_unedited(trust_files)
+            self._loaded.update(keeps_trust_files=is_kept)
+
+    def _record_certificate_edits(self, live: Path) -> None:
+        if self._config.place:
+            may_edit = bool(self._config.root_command or self._config.command)
+            self._edits_copies = may_edit and not self.are_copies_current(live)
+            self._loaded.update(edits_copies=self._edits_copies)
 
     def _has_undone_edits(self) -> bool:
         """Return whether a copy may have undone the command's work, such as adding another CA."""
         may_run = bool(self._config.place) and trust_changes.may_reload(self._config)
-        return may_run and not self._read_load_record().keeps_trust_files
+        return may_run and not self._loaded.read().keeps_trust_files
 
     def _are_unedited(self, files: dict[str, bytes]) -> bool:
         if "crl.pem" not in files or len(files["crl.pem"]) >= UNTRUSTED_BYTES_MAX:
             return False  # a comparison would not show what the command appends
-        return not self._send(DeployRequest(self._config.label, files, verify=True)).step
-
-    def _copy_and_reload(
-        self, files: dict[str, bytes], event: str, *, reload: bool
-    ) -> DeployResult:
-        record, has_trust_files = self._read_load_record(), bool(self._read_record())
-        # An earlier release may have taken the `cert add`, and left no record.
-        is_first = event == "issued" and not has_trust_files and not self._load_file.exists()
-        request = DeployRequest(
-            self._config.label,
-            files,
-            reload,
-            keep_foreign_ca=not has_trust_files,
-            is_adding=is_first or (record.is_adding and event in DIRECTORY_EVENTS),
-            broken=record.broken,
-            watched=record.watched,
-        )
-        result = self._send(request)
-        if result.reloaded and not result.step:
-            self._reloads.note_reload(self._config)
-        if result.step == "copy":
-            self._update_load_record(reloaded=())
-        elif reload:
-            is_adding = record.is_adding and not request.is_adding
-            # After a failure, the deployment's own retries start the broken units.
-            is_watched = bool(result.reloaded) and not result.step
-            self._update_load_record(
-                is_adding=is_adding,
-                reloaded=result.reloaded,
-                broken=result.broken,
-                watched=Reload(result.reloaded, monotonic_ms()) if is_watched else None,
-                crashes=record.crashes if is_watched and event not in DIRECTORY_EVENTS else 0,
-            )
-        return result
-
-    def _send(self, request: DeployRequest) -> DeployResult:
-        config = self._config
-        if config.helper:
-            return helper_client.send(config.helper, request, config.hook_timeout_ms, self._waiter)
-        if request.reload and (config.container or config.root_command):
-            self._waiter.extend_heartbeat_deadline(helper_client.START_MS + config.hook_timeout_ms)
-        return steps.run(config.destination, request, self._directory / KEYSTORE_PASSWORD)
+        return self._reloader.has_copies_of(files)
 
     @override
     def _list_hook_commands(self, stage: Stage, event: str | None) -> list[HookCommand]:
@@ -338,26 +313,14 @@ class ServiceHooks(HookSet):
         return " ".join((event, self._config.label, *_digest(self._read_ca_and_crl_files())))
 
     def _needs_reload(self, trust_files: Mapping[str, bytes], *, if_unknown: bool) -> bool:
-        if (loaded := self._read_load_record().trust) is None:
+        if (loaded := self._loaded.read().trust) is None:
             return if_unknown and trust_changes.may_reload(self._config)
         current = trust_changes.summarize(trust_files)
         return trust_changes.needs_reload(self._config, loaded, current, wall_clock_s())
 
-    def _read_load_record(self) -> LoadRecord:
+    def _read_delivered(self) -> list[str]:
         try:
-            return decode_json(self._load_file.read_bytes(), LoadRecord)
-        except (OSError, MalformedMessageError):
-            return LoadRecord()
-
-    def _update_load_record(self, **changes: object) -> None:
-        before = self._read_load_record()
-        if (record := replace(before, **changes)) != before:
-            ensure_private_directory(self._directory)
-            replace_file_without_fsync(self._load_file, msgspec.json.encode(record))
-
-    def _read_record(self) -> list[str]:
-        try:
-            return self._record.read_text(encoding="ascii", errors="replace").split()
+            return self._delivered_file.read_text(encoding="ascii", errors="replace").split()
         except OSError:
             return []
 

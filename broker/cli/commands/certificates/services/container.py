@@ -55,17 +55,16 @@ def fill_in(options: dict[str, Any], preset: str | None) -> Container:
 
 
 def _require_restartable(engine: str, container: Container) -> None:
-    """Refer a managed container to --restart, which can roll back even if it is gone."""
-    if not (unit := containers.find_unit(container)):
-        return
-    hint = "add a COMMAND that reloads it"
-    if containers.list_network_users(engine, container):
-        hint += "; a restart would cut off the containers that share its network"
-    else:
-        hint += ", or mount a directory DIR and use instead of --container: --to DIR --user UID"
-        hint += f" --restart {unit} --probe PORT --probe-wait 2m --hook-timeout 2m"
     name = container.name.removeprefix("/")
-    raise ConflictError(f"systemd manages the container {name}", hint=hint)
+    try:
+        if unit := containers.find_unit(container):
+            hint = containers.advise(engine, container, unit)
+            raise ConflictError(f"systemd manages the container {name}", hint=hint)
+    except units.ReloadError as error:
+        raise ConflictError(
+            f"cannot tell whether systemd manages the container {name}: {error}",
+            hint="try again, or add a COMMAND that reloads it",
+        ) from None
 
 
 def _find(engines: tuple[str, ...], name: str) -> tuple[str, Container]:
