@@ -90,6 +90,11 @@ VERSION = msgspec.defstruct(
     [("version", str), ("serial", str), ("not_after", TIME), ("live", bool), ("held", bool)],
 )
 DELIVERY = msgspec.defstruct("Delivery", [("serial", str), ("state", str), ("detail", str)])
+SITE = msgspec.defstruct(
+    "Site",
+    [("name", str), ("port", int), ("required", bool), ("result", str), ("tested_at", TIME | None)],
+)
+SITES = {"sites": make_optional_field_type(list[SITE])}  # type: ignore[valid-type]  # created by defstruct
 WAITED = {"detail": make_optional_field_type(str), "took_s": make_optional_field_type(float)}
 JOINED = (
     "host",
@@ -239,7 +244,7 @@ ANSWERS: dict[str, Shape] = {
     "cert-remove": (None, {"service": str, "state": str, "revoked": bool} | CHANGED),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-list-services": (None, {"services": list[MESH_SERVICE]}),  # type: ignore[valid-type]  # created by defstruct
-    "cert-show-service": (MESH_SERVICE, {"refusal": make_optional_field_type(str)}),
+    "cert-show-service": (MESH_SERVICE, {"refusal": make_optional_field_type(str)} | SITES),
     "cert-grant": (guests.GuestView, CHANGED),
     "cert-revoke-service": (None, {"service": str, "host": str} | CHANGED),
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),
@@ -369,7 +374,7 @@ ANSWERS: dict[str, Shape] = {
     ),
     "cert-show": (
         console_api.CertificateView,
-        {"due": bool, "held": str | None, "versions": list[VERSION], "delivery": DELIVERY},  # type: ignore[valid-type]  # created by defstruct
+        {"due": bool, "held": str | None, "versions": list[VERSION], "delivery": DELIVERY} | SITES,  # type: ignore[valid-type]  # created by defstruct
     ),
     "cert-check": (
         None,

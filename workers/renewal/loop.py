@@ -33,7 +33,6 @@ from workers.renewal.logic import (
     RETRY_DELAY_MS,
     clamp_poll_interval_ms,
 )
-from workers.renewal.services.site_monitor import SiteMonitor
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.membership import load_membership
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
@@ -42,6 +41,7 @@ from workers.shared.push_renewal.runner import PushRenewalRunner
 
 if TYPE_CHECKING:
     from workers.renewal.job import LocalRenewalRunner
+    from workers.renewal.services.site_monitor import SiteMonitor
 
 NON_OWNER_DELAY_MS = 20
 EARLY_MS = 1000
@@ -71,7 +71,7 @@ class RenewalLoop:
         self._check_every_ms = settings.renewal.check_every.ms
         self._build = build or _load_local_renewal_runner
         self._owner_lock = CertificateMonitorLock(paths.certificates)
-        self._sites = SiteMonitor()
+        self._sites: SiteMonitor | None = None
         self._polled_ms = self._work_due_ms = 0
         self._membership: Membership | None = None
         self._job: LocalRenewalRunner | None = None
@@ -123,10 +123,17 @@ class RenewalLoop:
             delays_ms.append(attempt(self._job.check_ports))
             delays_ms.append(attempt(self._job.maintain_services))
             if ctx.settings.check.sites:
-                delays_ms.append(attempt(partial(self._sites.run, ctx)))
+                delays_ms.append(attempt(partial(self._test_sites, ctx)))
         if failures:
             raise failures[0]
         return min(delay_ms for delay_ms in delays_ms if delay_ms is not None)
+
+    def _test_sites(self, ctx: WorkerContext) -> int | None:
+        if self._sites is None:
+            from workers.renewal.services import site_monitor  # noqa: PLC0415 (off by default)
+
+            self._sites = site_monitor.SiteMonitor(ctx.settings, self._paths)
+        return self._sites.run(ctx)
 
     def _renew_hosts(self, ctx: WorkerContext, membership: Membership) -> int:
         """Check the host certificate and do the leased work. Return when to ask for more."""

@@ -105,6 +105,14 @@ def test_nomination_needs_consent_if_a_service_has_the_hosts_name(make_mesh):
     assert atlas.broker.ledger.member_by_host("nas").nominated
 
 
+def test_names_of_a_nominated_host_need_consent(make_mesh):
+    atlas = make_mesh("nas")["atlas"]
+    atlas.ask(Service.CONSOLE, NominateStandby("nas", "ann"), Ack)
+    with pytest.raises(NameNotAllowedError):
+        grant(atlas, "nas", "nas.local")
+    assert grant(atlas, "nas", "nas.local", share=True) == "web"
+
+
 def test_operator_must_say_which_hosts_service_to_revoke(make_mesh):
     atlas = (mesh := make_mesh("nas", "pi"))["atlas"]
     for host in ("nas", "pi"):

@@ -222,6 +222,17 @@ def test_site_counts_only_after_the_checks_verdict(mesh):
     assert judge() == (False, [])
 
 
+def test_host_is_verified_only_if_every_site_asks_the_check(mesh):
+    atlas, sites = mesh["atlas"], ("tcp://app.lan:443", "tcp://wiki.lan:443")
+    atlas.broker.paths.settings.write_text(f"[check]\nsites = {list(sites)}\n")
+    for enforcing in (sites[:1], sites):
+        atlas.ask(Service.RENEWAL, ReportSites(enforcing), Reply)
+        mesh.run(6_000)
+        atlas.ask(Service.GATEWAY, GetCheckState(), Reply)
+        (node,) = atlas.ask(Service.CONSOLE, ListCheckingNodes(), Reply).nodes
+        assert node.verified == (enforcing == sites)
+
+
 def test_new_primary_lists_the_sites_of_a_dead_host(mesh):
     text = '[listen]\ncheck = "127.0.0.1:7649"\n[check]\nsites = ["tcp://app.lan:443"]\n'
     mesh["nas"].broker.paths.settings.write_text(text)

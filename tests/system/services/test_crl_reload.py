@@ -25,7 +25,7 @@ from tests.support.services.third_party_programs import (
     wait_for_port,
 )
 from tests.system.services.mesh import Node, write_nginx_config
-from workers.renewal.services.crl_check import probe_service_with_client_cert
+from workers.renewal.services.site_probe import fetch_response
 
 pytestmark = [pytest.mark.faults, pytest.mark.mesh]
 
@@ -67,7 +67,7 @@ def is_client_certificate_accepted(node: Node, guest: RealNode) -> bool:
     live = guest.home / "certs" / "guest" / "live"
     pair = (live / "fullchain.pem", live / "key.pem")
     target = TLSProbeTarget("tcp", "127.0.0.1", node.port)
-    return probe_service_with_client_cert(target, node.server_name, pair).endswith("200")
+    return fetch_response(target.url, node.server_name, pair).status.endswith("200")
 
 
 def test_doctor_detects_nginx_with_stale_crl(

@@ -1,247 +1,282 @@
-"""What a port's responses to the test certificates prove after a reload."""
+"""Site records: what sets and clears a requirement or a fault, and when a site is tested."""
 
-from contextlib import nullcontext
-from functools import partial
-from itertools import chain, repeat
+import json
+import threading
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
-from tests.support.polling import eventually
-from workers.renewal.services import crl_check, site_logic
-from workers.renewal.services.crl_verifier import CRLVerifier
+from broker.cli.commands.certificates.services import site_rows
+from broker.clock import wall_clock_s
+from broker.deploy.service import ServiceCertificateConfig
+from broker.host.service_files import SERVICES_DIR
+from broker.settings.probe_target import list_client_paths
+from broker.wire.revocation_checks import ReportSites
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.workers.fake_sites import FakeSites
+from workers.renewal import client_paths
+from workers.renewal.services import crl_check, site_probe, site_scheduler
+from workers.renewal.services.crl_verifier import ROUTINE_MS, CRLVerifier
+from workers.renewal.services.site_monitor import SiteMonitor
 
-REVOKED = f"403 Forbidden\r\n{site_logic.VERDICT_HEADER}: revoked\r\n"
+PORT, LAN, CHECKED = "tcp://127.0.0.1:8443", "tcp://127.0.0.3:8443", "tcp://a.lan:8443"
+HOUR_MS = 3_600_000
+
+
+def finish_tests():
+    for thread in threading.enumerate():
+        if isinstance(thread, site_scheduler._Run):
+            thread.join(30)
+
+
+class Service:
+    def __init__(self, paths, settings, clock):
+        self.clock, self.is_served = clock, True
+        self.node = Mock(paths=paths, settings=settings)
+        self.directory = paths.certificates / SERVICES_DIR / "web"
+        for directory in (self.directory, paths.run, paths.trust):
+            directory.mkdir(parents=True, exist_ok=True)
+        self.store, self.hooks = Mock(live_symlink_path=self.directory / "live"), Mock()
+        self.hooks.read_crl_versions.return_value = "new", "new"
+        self.hooks.has_missed_revocations.return_value = False
+
+    def start(self, names=("a.lan",), probes=(PORT,), **options):
+        self.store.load_live_certificate().sans = names
+        config = ServiceCertificateConfig("web", probes=probes, **options)
+        self.verifier = CRLVerifier(self.node, config, self.hooks)
+
+    def add(self, **options):
+        self.start(**options)
+        self.verifier.begin_cert_add()
+        return self.run()
+
+    def step(self):
+        needs_reload = self.verifier.advance(self.store, is_served=self.is_served)
+        finish_tests()
+        return needs_reload
+
+    def run(self, after_ms=0):
+        """Run the due tests, and return the service's fault."""
+        self.clock.advance(after_ms)
+        self.step()
+        self.step()
+        return self.verifier.fault
+
+    def show(self):
+        sites = site_rows.list_for_service(self.node.paths, self.node.settings, self.directory)
+        rows = [site_rows.to_json(site, wall_clock_s()) for site in sites]
+        return [(row["required"], row["result"]) for row in rows]
+
+    def list_in_check_sites(self):
+        settings = self.node.settings
+        self.node.settings = replace(
+            settings,
+            check=replace(settings.check, sites=(CHECKED,)),
+            listen=replace(settings.listen, check="127.0.0.1:7649"),
+        )
+        return SiteMonitor(self.node.settings, self.node.paths)
+
+    def report(self, monitor):
+        ctx = Mock()
+        self.clock.advance(ROUTINE_MS)
+        monitor.run(ctx)
+        finish_tests()
+        monitor.run(ctx)
+        return ctx.ask.call_args and ctx.ask.call_args.args[0]
+
+
+@pytest.fixture(autouse=True)
+def sites(monkeypatch):
+    monkeypatch.setattr(client_paths, "list_paths", lambda *args: list_client_paths(*args, [LAN]))
+    return FakeSites(monkeypatch)
+
+
+@pytest.fixture
+def service(paths, settings):
+    with install_fake_clock() as clock:
+        yield Service(paths, settings, clock)
+        finish_tests()
+
+
+@pytest.mark.parametrize("failure", ["outdated", "admits_revoked", "public", "refuses_valid"])
+def test_first_pass_sets_the_requirement_and_only_a_pass_ends_a_fault(service, sites, failure):
+    assert not service.add()
+    assert service.show() == [(True, "enforced")]
+    sites.default = failure
+    assert service.run(ROUTINE_MS)
+    sites.default = "unreachable"
+    assert service.run(ROUTINE_MS)
+    assert service.add()
+    assert service.show() == [(True, failure)]
+    sites.default = "enforced"
+    assert not service.run(ROUTINE_MS)
+
+
+@pytest.mark.parametrize("choice", ["8443", "a.lan:8443"])
+def test_stated_requirement_needs_no_first_pass(service, sites, choice):
+    sites.default = "admits_revoked"
+    assert not service.add()
+    assert service.add(require_crl_test=(choice,))
+
+
+def test_reset_clears_only_the_named_site_until_it_passes_again(service, sites):
+    names = "a.lan", "b.lan"
+    service.add(names=names)
+    sites.default = "admits_revoked"
+    assert service.add(names=names, reset_crl_test=("a.lan:8443",)).startswith("b.lan:8443")
+    assert not service.add(names=names, reset_crl_test=("8443",))
+    sites.behaviors["a.lan"] = "enforced"
+    assert not service.run(HOUR_MS)
+    assert service.show() == [(True, "enforced"), (False, "admits_revoked")]
 
 
 @pytest.mark.parametrize(
-    ("own", "newest", "always", "none", "state"),
-    [
-        (200, 400, 400, 400, "newest"),
-        (200, 200, 400, 400, "old"),
-        (200, 200, 200, 400, "none"),
-        (200, 200, 200, 200, "open"),
-        (403, 403, 403, 400, "error"),
-        (400, 400, 400, 400, "shut"),
-        (503, 503, 200, 503, "open"),
-        (302, 429, 302, 429, "open"),
-        (503, 400, 400, 400, "newest"),
-        (403, REVOKED, REVOKED, 400, "checked"),
-        (200, 403, 403, 400, "checked"),
-        (502, 502, 502, 400, "error"),
-    ],
+    "change", [{"names": ("b.lan",)}, {"probes": ("tcp://127.0.0.1:9443",)}, {"probes": ()}]
 )
-def test_only_an_admitted_certificate_counts_against_a_port(own, newest, always, none, state):
-    statuses = {"own": own, "newest": newest, "always": always, "none": none}
-    responses = {which: f"HTTP/1.1 {status}" for which, status in statuses.items()}
-    assert site_logic.infer_crl_after_reload(responses.get, is_reader=False) == state
+def test_required_site_that_is_no_longer_probed_has_two_remedies(service, change):
+    service.add()
+    assert service.add(**change).endswith("--reset-crl-test a.lan:8443")
+    assert service.show()[-1] == (True, "unprobed")
+    assert "a.lan:8443" not in service.add()
+    assert not service.add(**change, reset_crl_test=("a.lan:8443",))
 
 
-def test_known_reader_may_refuse_with_403():
-    responses = {"own": "HTTP/1.1 200", "newest": "HTTP/1.1 403", "always": "HTTP/1.1 403"}
-    assert site_logic.infer_crl_after_reload(responses.get, is_reader=True) == "newest"
+def test_stopped_service_is_neither_enforcing_nor_faulty(service, sites):
+    service.add()
+    sites.default, service.is_served = "unreachable", False
+    assert not service.run()
+    assert service.show() == [(True, "unreachable")]
+    sites.default, service.is_served = "public", True
+    assert service.run()
 
 
-def script(usual, start, interruption):
-    """Answer as in `usual`, but with the responses in `interruption` from connection `start` on."""
-    overrides = chain(repeat(None, start), interruption, repeat(None))
-    return lambda which: next(overrides) or usual[which]
+def test_public_site_gets_one_connection_and_no_routine_test(service, sites):
+    sites.default = "public"
+    service.add()
+    service.run(48 * HOUR_MS)
+    service.start()
+    service.run()
+    assert (sites.connections, sites.fetches) == ([("a.lan", None)], 0)
+    sites.default = "enforced"
+    service.hooks.on_reload()
+    service.run()
+    assert service.show() == [(True, "enforced")]
 
 
-INFERENCES = (
-    site_logic.infer_crl_loaded_by_service,
-    partial(site_logic.infer_crl_after_reload, is_reader=False),
-)
-CERTIFICATES = ("own", "newest", "always", "none")
-
-
-@pytest.mark.parametrize("infer", INFERENCES)
-@pytest.mark.parametrize("answer", [site_logic.SILENT, "HTTP/1.1 200"])
-@pytest.mark.parametrize("start", range(4))
-@pytest.mark.parametrize("closed", range(3))
-def test_service_that_stops_during_the_test_proves_nothing(infer, answer, start, closed):
-    stop = chain(repeat(site_logic.REFUSED, closed), repeat(site_logic.UNREACHABLE))
-    state = infer(script(dict.fromkeys(CERTIFICATES, answer), start, stop))
-    assert state == "silent" or (state == "shut" and closed == 2 and start < 2)
-
-
-@pytest.mark.parametrize("infer", INFERENCES)
-@pytest.mark.parametrize("start", range(4))
-def test_connection_closed_by_a_restart_is_no_refusal(infer, start):
-    usual = dict.fromkeys(CERTIFICATES, site_logic.SILENT)
-    assert infer(script(usual, start, [site_logic.REFUSED])) == "open"
-
-
-@pytest.mark.parametrize("infer", INFERENCES)
-@pytest.mark.parametrize("answer", [site_logic.SILENT, "HTTP/1.1 200"])
-@pytest.mark.parametrize(("admitted", "state"), list(enumerate(["shut", "newest", "old", "none"])))
-def test_running_service_may_refuse_by_closing_the_connection(infer, answer, admitted, state):
-    responses = dict.fromkeys(CERTIFICATES, site_logic.REFUSED)
-    responses |= dict.fromkeys(CERTIFICATES[:admitted], answer)
-    assert infer(responses.get) == state
-
-
-PORT = "tcp://127.0.0.2:8443"
-
-
-def probe(monkeypatch, last, states, *, listens=(True, True), expects_newest=True):
-    """Test a port that answers for each name in `states` as given there."""
-    fetched = nullcontext((1, "", {"newest": None}))
-    monkeypatch.setattr(crl_check, "_fetch_test_certificates", lambda *_: fetched)
-    monkeypatch.setattr(crl_check, "_is_on_own_crl", lambda *_: True)
-    listening = iter(listens)
-    monkeypatch.setattr(crl_check, "_is_listening", lambda _: next(listening))
-    monkeypatch.setattr(crl_check, "RELOAD_MS", 0)
-    monkeypatch.setattr(crl_check, "_make_client_certificate_probe", lambda _, name, *__: name)
-    monkeypatch.setattr(site_logic, "infer_crl_after_reload", lambda name, **_: states[name])
-    return crl_check.probe_service(
-        None, None, [PORT], list(states), last, expects_newest=expects_newest
-    )
-
-
-@pytest.mark.parametrize(
-    ("had_failed", "readers", "states", "fails"),
-    [
-        (False, ("new.lan:8443",), {"new.lan": "open"}, True),
-        (False, ("old.lan:8443",), {"new.lan": "none"}, True),
-        (False, ("new.lan:443",), {"new.lan": "none"}, True),
-        (False, ("old.lan:8443",), {"new.lan": "open"}, True),
-        (False, ("new.lan:443",), {"new.lan": "open"}, True),
-        (False, (), {"new.lan": "none"}, False),
-        (True, ("old.lan:8443",), {"new.lan": "open"}, True),
-        (True, ("new.lan:443",), {"new.lan": "open"}, True),
-        (True, ("old.lan:8443",), {"blog.lan": "open", "new.lan": "newest"}, False),
-        (False, ("new.lan:8443",), {"new.lan": "error"}, True),
-        (False, ("new.lan:8443",), {"new.lan": "newest", "blog.lan": "error"}, False),
-        (False, ("new.lan:8443",), {"new.lan": "shut"}, True),
-        (True, ("new.lan:8443",), {"new.lan": "shut", "blog.lan": "newest"}, True),
-        (False, ("new.lan:8443",), {"new.lan": "silent"}, False),
-        (True, ("new.lan:8443",), {"new.lan": "newest"}, False),
-        (True, ("new.lan:8443",), {"new.lan": "checked"}, False),
-        (True, (), {"new.lan": "open"}, False),
-    ],
-)
-def test_service_must_go_on_checking_the_crl_under_a_new_name_or_port(
-    monkeypatch, had_failed, readers, states, fails
+@pytest.mark.parametrize("options", [{"probe_interval_ms": HOUR_MS}, {"unit": "mosquitto"}])
+def test_routine_test_waits_for_the_interval_and_budget_but_a_reload_does_not(
+    service, sites, options
 ):
-    result = probe(monkeypatch, site_logic.CRLTest(PORT if had_failed else "", readers), states)
-    assert bool(result.fault) == fails
-    assert probe(monkeypatch, result, states) == result
+    service.add(**options)
+    sites.connections.clear()
+    service.run(HOUR_MS // 2)
+    assert not sites.connections
+    service.hooks.on_reload()
+    service.run()
+    assert len(sites.connections) == 4  # a revoked and a valid client at each address
+    service.run(24 * HOUR_MS)
+    assert len(sites.connections) == 8
 
 
-def test_stopping_a_failed_service_is_no_repair(monkeypatch):
-    last = site_logic.CRLTest(PORT, ("new.lan:8443",))
-    assert probe(monkeypatch, last, {"new.lan": "silent"}, listens=[False]) is None
-    assert probe(monkeypatch, last, {"new.lan": "silent"}) is None
+def test_result_from_before_a_reload_does_not_count(service, sites):
+    service.add()
+    service.clock.advance(ROUTINE_MS)
+    service.step()
+    sites.default = "outdated"
+    service.hooks.on_reload()
+    service.step()
+    assert service.show() == [(True, "untested")]
+    assert service.verifier.is_testing_reload
+    assert service.run()
+    assert not service.verifier.is_testing_reload
 
 
-@pytest.mark.parametrize("still_listens", [False, True])
-def test_stopping_before_the_lan_address_is_tested_is_no_repair(monkeypatch, still_listens):
-    paths = [("a.lan", PORT, True), ("b.lan", "tcp://127.0.0.3:8443", False)]
-    monkeypatch.setattr(crl_check, "_iter_client_paths", lambda *_: paths)
-    last, states = site_logic.CRLTest(PORT, ("a.lan:8443",)), {"a.lan": "newest", "b.lan": "silent"}
-    result = probe(monkeypatch, last, states, listens=[True, still_listens])
-    assert result == (site_logic.CRLTest("", last.readers) if still_listens else None)
+def test_pass_expires_and_no_command_waits_while_the_ca_is_away(service):
+    service.add()
+    service.node.find_primary.return_value = None
+    assert not service.run(HOUR_MS)
+    assert service.show() == [(True, "overdue")]
+    service.add()
+    assert not service.verifier.is_testing_reload
 
 
-@pytest.mark.parametrize("fault", ["", "port 443 admits revoked clients"])
-def test_probing_only_the_public_port_neither_raises_nor_clears_a_fault(monkeypatch, fault):
-    last = site_logic.CRLTest(fault, ("new.lan:443",), (8443,))
-    assert probe(monkeypatch, last, {"new.lan": "open"}) == last
+def test_site_need_not_have_a_crl_that_the_node_lacks(service, sites):
+    service.add()
+    sites.default, sites.has_newest_crl = "outdated", False
+    assert not service.run(ROUTINE_MS)
 
 
-@pytest.mark.parametrize("expects_newest", [False, True])
-def test_older_crl_is_a_fault_once_the_newest_was_delivered(monkeypatch, expects_newest):
-    last = site_logic.CRLTest("", ("new.lan:8443",))
-    result = probe(monkeypatch, last, {"new.lan": "old"}, expects_newest=expects_newest)
-    assert bool(result.fault) == expects_newest
+def test_older_crl_is_a_fault_once_it_misses_a_revocation(service, sites):
+    service.add()
+    sites.default = "outdated"
+    service.hooks.read_crl_versions.return_value = "old", "new"
+    assert not service.run(ROUTINE_MS)
+    service.hooks.request_crl_reload.assert_not_called()
+    service.hooks.has_missed_revocations.return_value = True
+    (service.node.paths.trust / "crl.pem").write_text("changed")
+    assert service.run()
+    service.hooks.has_missed_revocations.return_value = False
+    service.hooks.request_crl_reload.return_value = False
+    assert service.run(ROUTINE_MS)
 
 
-@pytest.mark.parametrize(
-    ("loaded", "has_missed", "expected"),
-    [("new", False, True), ("old", False, False), ("old", True, True)],
-)
-def test_routine_test_excuses_an_older_crl_only_if_it_revokes_the_same(
-    monkeypatch, loaded, has_missed, expected
-):
-    hooks = Mock(crl_test=site_logic.CRLTest("", ("new.lan:8443",)), is_crl_unverified=False)
-    hooks.read_crl_versions.return_value = loaded, "new"
-    hooks.has_missed_revocations.return_value = has_missed
-    monkeypatch.setattr(crl_check, "probe_service", probe_service := Mock())
-    verifier = CRLVerifier(None, hooks, [PORT])
-    verifier.advance(Mock(), Mock(), is_served=True)
-    eventually(lambda: verifier.has_result)
-    assert probe_service.call_args.kwargs == {"expects_newest": expected}
+@pytest.mark.parametrize("may_reload", [False, True])
+def test_crl_that_changes_before_the_first_test_is_no_fault(service, sites, may_reload):
+    sites.default = "outdated"
+    service.hooks.read_crl_versions.return_value = "old", "new"
+    service.hooks.request_crl_reload.return_value = may_reload
+    service.start()
+    service.step()
+    assert service.step() == may_reload
+    assert service.show() == [(False, "untested") if may_reload else (True, "enforced")]
 
 
-def test_reader_is_remembered_if_the_crl_changes_during_its_first_test(monkeypatch):
-    """A service that may not be reloaded gets no second test unless it is a known reader."""
-    hooks = Mock(crl_test=site_logic.CRLTest(), is_crl_unverified=True)
-    hooks.read_crl_versions.return_value = "old", "new"
-    hooks.request_crl_reload.return_value = False
-    outdated = site_logic.CRLTest("has an outdated CRL", ("new.lan:8443",))
-    monkeypatch.setattr(crl_check, "probe_service", Mock(return_value=outdated))
-    verifier = CRLVerifier(None, hooks, [PORT])
-    verifier.advance(Mock(), Mock(), is_served=True)
-    eventually(lambda: verifier.has_result)
-    assert not verifier.advance(Mock(), Mock(), is_served=True)
-    hooks.record_crl_test.assert_called_once_with(site_logic.CRLTest("", outdated.readers))
+def test_site_that_is_open_on_the_lan_fails(service, sites):
+    sites.behaviors[LAN] = "public"
+    assert LAN in service.add()
+    sites.behaviors[LAN] = "unreachable"
+    assert LAN in service.run(ROUTINE_MS)
+    sites.default, sites.behaviors[LAN] = "checked", "public"
+    assert service.report(service.list_in_check_sites()) == ReportSites(admitting=(CHECKED,))
 
 
-def test_service_is_tested_once_each_time_it_starts_to_be_served(monkeypatch):
-    hooks = Mock(
-        crl_test=site_logic.CRLTest(), is_crl_unverified=False, was_tested_while_served=False
-    )
-    hooks.read_crl_versions.return_value = "new", "new"
-    monkeypatch.setattr(crl_check, "probe_service", Mock(return_value=site_logic.CRLTest()))
-    verifier, find_primary = CRLVerifier(None, hooks, [PORT]), Mock()
-    for is_served, tests in ((True, 1), (True, 1), (False, 1), (True, 2), (True, 2)):
-        verifier.advance(find_primary, Mock(), is_served=is_served)
-        assert find_primary.call_count == tests
-        if hooks.record_crl_test.call_count < tests:
-            eventually(lambda: verifier.has_result)
-            verifier.advance(find_primary, Mock(), is_served=is_served)
-        assert hooks.record_crl_test.call_count == tests
-        hooks.record_tested_while_served.assert_called_with(value=is_served)
-    hooks.was_tested_while_served = True  # as after a restart of the node
-    CRLVerifier(None, hooks, [PORT]).advance(find_primary, Mock(), is_served=True)
-    assert find_primary.call_count == 2
+def test_checked_site_has_one_record_and_one_problem(service, sites):
+    monitor = service.list_in_check_sites()
+    service.add()
+    assert (service.show(), sites.connections) == ([(True, "untested")], [])
+    assert service.report(monitor) == ReportSites(failing=(CHECKED,))
+    assert not service.run(ROUTINE_MS)
+    sites.default = "checked"
+    assert service.report(monitor) == ReportSites(enforcing=(CHECKED,))
+    assert service.show() == [(True, "enforced")]
+    sites.has_newest_crl = False
+    assert service.report(monitor) is None
 
 
-@pytest.mark.parametrize("order", [("a.lan", "b.lan"), ("b.lan", "a.lan")])
-@pytest.mark.parametrize(
-    ("site", "a", "b", "failing"),
-    [
-        ("a.lan:8443", "open", "none", "b.lan"),
-        ("a.lan:8443", "open", "open", "b.lan"),
-        ("a.lan:8443", "none", "newest", ""),
-        ("8443", "open", "none", ""),
-        ("443", "open", "newest", "a.lan"),
-    ],
-)
-def test_reset_excuses_only_the_named_site(monkeypatch, *, order, site, a, b, failing):
-    states = dict.fromkeys(order) | {"a.lan": a, "b.lan": b}
-    failed = probe(monkeypatch, site_logic.CRLTest("", ("a.lan:8443", "b.lan:8443")), states)
-    result = probe(monkeypatch, failed.excuse((site,)), states)
-    assert result.fault.partition(" ")[0] == failing
-    assert probe(monkeypatch, result, states) == result
+def test_doctor_finds_a_checked_site_by_name_if_it_is_not_on_loopback(service, sites):
+    service.list_in_check_sites()
+    sites.default, sites.behaviors[CHECKED] = "unreachable", "checked"
+    report = crl_check.build_report(service.node.settings, service.node.paths, Mock())
+    assert [site.has for site in report.sites] == ["newest"]
 
 
-@pytest.mark.parametrize("reader", ["new.lan:8443", "old.lan:8443", "new.lan:443"])
-@pytest.mark.parametrize("state", ["open", "none"])
-def test_excuse_lasts_until_the_site_checks_the_crl_again(monkeypatch, reader, state):
-    last = probe(monkeypatch, site_logic.CRLTest("", (reader,)), {"new.lan": state})
-    last = last.excuse(("new.lan:8443",))
-    for now, fails in ((state, False), ("silent", False), ("newest", False), (state, True)):
-        last = probe(monkeypatch, last, {"new.lan": now})
-        assert bool(last.fault) == fails
+def test_test_certificates_are_replaced_before_they_expire(service, sites):
+    with site_probe.SiteProber(service.node.paths, Mock(), threading.Event()) as prober:
+        for _ in range(3):
+            prober.connect(PORT, "a.lan", "newest")
+            service.clock.advance(25_000)
+    assert sites.fetches == 2
 
 
-@pytest.mark.parametrize("site", ["a.lan:8443", "8443"])
-@pytest.mark.parametrize("other", ["newest", "open"])
-def test_site_that_was_made_public_must_check_the_crl_when_private_again(monkeypatch, site, other):
-    last = site_logic.CRLTest(PORT, ("a.lan:8443",)).excuse((site,))
-    for state, fails in (("open", False), ("silent", False), ("none", True)):
-        last = probe(monkeypatch, last.excuse(()), {"a.lan": state, "b.lan": other})
-        assert bool(last.fault) == fails
-    assert not probe(monkeypatch, last.excuse((site,)), {"a.lan": "none", "b.lan": other}).fault
+@pytest.mark.parametrize("fault", ["", f"a.lan at {PORT} has an outdated CRL, so it may admit"])
+def test_upgrade_keeps_the_known_readers_and_their_fault(service, fault):
+    test = {"fault": fault, "readers": ["a.lan:8443", "former.lan:443"], "excused": ["b.lan:8443"]}
+    names, file = ("a.lan", "b.lan"), service.directory / "loaded.json"
+    file.write_text(json.dumps({"crl_test": test, "tested_names": names}))
+    service.node.find_primary.return_value = None
+    service.start(names)
+    file.write_text("{}")
+    service.start(names)
+    assert bool(service.run()) == bool(fault)
+    assert service.show() == [(True, "outdated" if fault else "untested"), (False, "untested")]

@@ -5,6 +5,7 @@ import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import chain, repeat
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,11 @@ import pytest
 from broker.settings.probe_target import TLSProbeTarget
 from broker.wire.console_api import CRLState
 from tests.support.ports import reserve_ports
+from tests.support.workers.fake_sites import CLIENTS, VERDICT
 from tests.support.workers.small_ca import SmallCA
-from workers.renewal.logic import REFUSED, SILENT, UNREACHABLE, infer_crl_loaded_by_service
-from workers.renewal.services.crl_check import probe_service_with_client_cert
+from workers.renewal.services.crl_check import judge_port
+from workers.renewal.services.site_logic import REFUSED, SILENT, UNREACHABLE, Response, classify
+from workers.renewal.services.site_probe import fetch_response
 
 OK, BAD = "HTTP/1.1 200", "HTTP/1.1 400"
 
@@ -36,7 +39,40 @@ def test_crl_loaded_by_a_service_is_inferred_from_the_certificates_it_rejects(
     own: str, newest: str, always: str, none: str, has: CRLState
 ) -> None:
     reactions = {"own": own, "newest": newest, "always": always, "none": none}
-    assert infer_crl_loaded_by_service(reactions.__getitem__) == has
+    assert judge_port(lambda client: Response(reactions[client])) == has
+
+
+@pytest.mark.parametrize(
+    ("statuses", "result"),
+    [
+        ((200, 403, 403), "enforced"),
+        ((503, 400, 400), "enforced"),
+        ((403, VERDICT, VERDICT), "enforced"),
+        ((403, 403, VERDICT), "outdated"),
+        ((403, 403, 403), "same_error"),
+        ((502, 502, 502), "same_error"),
+        ((400, 400, 400), "refuses_valid"),
+        ((503, 503, 200), "admits_revoked"),
+        ((302, 429, 302), "admits_revoked"),
+        ((403, 200, 200), "admits_revoked"),
+    ],
+)
+def test_only_a_refusal_of_the_revoked_client_passes(statuses, result):
+    responses = {c: Response(f"HTTP/1.1 {s}") for c, s in zip(CLIENTS, statuses, strict=False)}
+    assert classify(responses.get, "newest") == result
+
+
+@pytest.mark.parametrize("answer", [SILENT, OK])
+@pytest.mark.parametrize("start", range(4))
+@pytest.mark.parametrize("stops", [False, True])
+def test_connection_closed_by_a_restart_or_stop_is_no_refusal(answer, start, stops):
+    texts = chain(repeat(answer, start), [REFUSED], repeat(UNREACHABLE if stops else answer))
+    result = classify(lambda _: Response(next(texts)), "newest")
+    assert result == ("unreachable" if stops else "admits_revoked")
+
+
+def test_request_that_times_out_is_no_refusal():
+    assert classify(lambda c: Response(OK if c == "own" else SILENT), "newest") == "unreachable"
 
 
 @contextmanager
@@ -76,12 +112,9 @@ def test_try_client_certificate_detects_rejection_after_the_handshake(
     (tmp_path / "nas.pem").write_bytes(chain + key)
     pair = (tmp_path / "nas.pem", tmp_path / "nas.pem")
     with running_mtls_server(ca, tmp_path) as target:
-        assert probe_service_with_client_cert(target, "web.test.internal", pair) == said
+        assert fetch_response(target.url, "web.test.internal", pair).text == said
 
 
 def test_try_client_certificate_reports_a_closed_port_as_unreachable() -> None:
     port = reserve_ports(1)
-    assert (
-        probe_service_with_client_cert(TLSProbeTarget("tcp", "127.0.0.1", port), "web", None)
-        == UNREACHABLE
-    )
+    assert fetch_response(f"tcp://127.0.0.1:{port}", "web", None).text == UNREACHABLE

@@ -12,9 +12,11 @@ from broker.clock import boottime_ms
 from broker.deploy import units
 from broker.deploy.messages import DeployRequest, Destination
 from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.sites import read_sites
 from broker.wire.problems import ProblemCode
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import eventually
+from tests.support.workers.fake_sites import FakeSites
 from tests.support.workers.service_cert_harness import (
     DAY_S,
     ServiceCertHarness,
@@ -23,9 +25,7 @@ from tests.support.workers.service_cert_harness import (
 )
 from tests.support.workers.small_ca import SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
-from workers.renewal.services import crl_check
 from workers.renewal.services.renewer import NO_CRL
-from workers.renewal.services.site_logic import CRLTest
 
 
 class FakeSystemd:
@@ -337,21 +337,20 @@ def test_service_that_waits_after_a_rejoin_fails_if_it_does_not_load_the_crl(
 
         eventually(step, within_s=3_600)  # on the fake clock
 
-    readers = ("wiki.home.internal:8443",)
-    probe_service = Mock(return_value=CRLTest("", readers))
-    monkeypatch.setattr(crl_check, "probe_service", probe_service)
+    sites = FakeSites(monkeypatch)
+    paths.run.mkdir(parents=True, exist_ok=True)
     monkeypatch.setattr(CertificateDeployer, "_probe", lambda *_, **__: [])
     harness.primary, tls = Mock(), str(home / "tls")
     harness.add(unit="app", place=tls, created=tls, probes=("tcp://127.0.0.1:8443",))
     harness.publish_crl(7)
-    advance_until(lambda: probe_service.call_count > 1)
+    advance_until(lambda: read_sites(harness.directory / "wiki")[0].is_required)
     join_again(harness, paths, home, monkeypatch)
     harness.renew_due_and_get_error(new_process=True)
-    probe_service.return_value = CRLTest("has an outdated CRL", readers)
+    sites.default = "admits_revoked"
     harness.publish_crl(7, 8)
     advance_until(lambda: harness.report.fails_crl_test)
-    assert (harness.report.verdict, probe_service.call_args.args[3]) == ("failed", harness.names)
-    probe_service.return_value = CRLTest("", readers)
+    assert (harness.report.verdict, sites.connections[-1][0]) == ("failed", *harness.names)
+    sites.default = "enforced"
     advance_until(lambda: harness.report.verdict == "waiting")
 
 

@@ -1,152 +1,151 @@
-"""Test that a reload has made a service load the current CRL.
+"""Test that the sites of a service refuse revoked clients.
 
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
-test runs in a daemon thread, and is repeated until the service passes it. A service that has
-never checked a CRL passes at once. One that has is also tested routinely. To learn which kind it
-is, a service is tested whenever it starts to be served.
+sites are therefore tested after each reload, and whenever the service starts or stops being served.
 """
 
-import threading
-from collections.abc import Sequence
-from contextlib import suppress
-
-import msgspec
-from msgspec.structs import replace
-
-from broker.clock import boottime_ms
-from broker.deploy.service import LOAD_RECORD_FILE, ServiceCertificateConfig
-from broker.errors import MeshError
+from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.sites import Site, read_sites
 from broker.host.service_files import SERVICES_DIR
-from broker.runtime.files import replace_file_without_fsync
-from broker.wire.json_files import decode_json
-from broker.wire.node import NodeEndpoint
+from broker.settings.probe_target import list_client_paths, parse_tls_probe_target
+from workers.renewal.services import site_logic, site_migration
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
-from workers.renewal.services.site_logic import CRLTest
+from workers.renewal.services.site_logic import Observation, Plan
+from workers.renewal.services.site_scheduler import SiteScheduler
+from workers.shared.certificates.crl_lookup import CRL_FILE, get_crl_file_inode_and_mtime
 from workers.shared.certificates.store import CertificateStore
-from workers.shared.certificates.versions import LiveCertificate
 
 ROUTINE_MS = 100_000
 
 
-class _Record(msgspec.Struct, frozen=True):
-    is_crl_unverified: bool = False
-    crl_test: CRLTest = CRLTest()
-    was_tested_while_served: bool = False
-    tested_names: tuple[str, ...] = ()
-
-
 class CRLVerifier:
-    """Only the CA can sign a test certificate, so the last result stands while it is away."""
+    """Tells the scheduler which sites a service has, and what has happened to them."""
 
     def __init__(
         self, node: NodeContext, config: ServiceCertificateConfig, hooks: ServiceHooks
     ) -> None:
-        self._node, self._config = node, config
-        self._paths, self._hooks, self._targets = node.paths, hooks, config.probes
-        self._file = node.paths.certificates / SERVICES_DIR / config.label / "sites.json"
-        self._record = _Record()
-        for file in (self._file.with_name(LOAD_RECORD_FILE), self._file):
-            with suppress(OSError, MeshError):
-                self._record = decode_json(file.read_bytes(), _Record)
-        self._save()
+        self._node, self._config, self._hooks = node, config, hooks
+        directory = node.paths.certificates / SERVICES_DIR / config.label
+        self._scheduler = SiteScheduler(node.paths, directory, ROUTINE_MS, config)
+        stored = read_sites(directory)
+        if stored is None:
+            stored = tuple(site_migration.read_sites(directory, config.probes))
+        self._scheduler.store(stored)
+        self._plans: dict[str, Plan] = {}
+        self._crl_file = node.paths.trust / CRL_FILE
+        self._crl_stamp = ""
+        self._live_stamp: str | None = None
+        self._is_served: bool | None = None
+        self._awaits_test = False
         hooks.on_reload = self._note_reload
-        self._thread: threading.Thread | None = None
-        self._result: CRLTest | None = None
-        self._versions = "", ""
-        self._started_after = self._finished_after = self._routine_due_ms = 0
-        self._was_served_throughout, self._is_known = False, self._record.was_tested_while_served
 
     @property
     def is_testing_reload(self) -> bool:
-        """Whether a reload may have repaired or broken a port, so that a command should wait."""
-        hooks = self._hooks
-        may_change = self._record.crl_test.fault or (
-            self._record.crl_test.readers and self._record.is_crl_unverified
-        )
-        return bool(may_change) and self._finished_after != hooks.reload_count
+        """Whether a reload may have repaired or broken a site, so that a command should wait."""
+        return self._awaits_test and any(site.is_required for site in self._scheduler.sites)
 
     @property
     def has_result(self) -> bool:
-        return self._result is not None
-
-    def advance(self, store: CertificateStore, *, is_served: bool) -> bool:
-        """Record a finished test or start one. Return whether the service needs a reload."""
-        hooks = self._hooks
-        is_watched = self._record.crl_test.readers or self._record.crl_test.excused
-        is_due = self._record.is_crl_unverified or (
-            is_watched and boottime_ms() >= self._routine_due_ms
-        )
-        if not is_served:
-            self._was_served_throughout = False
-            self._update_is_known()
-        is_due = is_due or (is_served and not self._is_known)
-        is_running = self._thread is not None and self._thread.is_alive()
-        if not self.has_result and (is_running or not is_due):
-            return False
-        result, self._result, self._thread = self._result, None, None  # it may still be exiting
-        tested, self._versions = self._versions, hooks.read_crl_versions()
-        self._finished_after, self._started_after = self._started_after, hooks.reload_count
-        if result and (tested, self._finished_after) == (self._versions, hooks.reload_count):
-            loaded, current = tested
-            # The test needs the very newest CRL, which is not loaded if it revokes nothing more.
-            if result.fault and self._record.is_crl_unverified and loaded != current:
-                if hooks.request_crl_reload():
-                    return True
-                result = replace(
-                    result, fault=self._record.crl_test.fault
-                )  # the routine test decides
-            self._routine_due_ms = boottime_ms() + ROUTINE_MS
-            self._save(is_crl_unverified=bool(result.fault), crl_test=result)
-            self._update_is_known()
-        elif primary := self._node.find_primary():
-            if (names := self._choose_names(store.load_live_certificate())) is None:
-                return False
-            self._was_served_throughout = is_served
-            arguments = (primary, names)
-            self._thread = threading.Thread(target=self._test, args=arguments, daemon=True)
-            self._thread.start()
-        return False
+        return self._scheduler.has_result
 
     @property
     def fault(self) -> str:
-        return self._record.crl_test.fault
+        faulty = [site for site in self._scheduler.sites if site.has_fault]
+        return site_logic.describe_faults(faulty)
 
     def begin_cert_add(self) -> None:
-        self._save(crl_test=self._record.crl_test.excuse(self._config.reset_crl_test))
+        self._scheduler.store(site_logic.reset(self._scheduler.sites, self._config.reset_crl_test))
+        self._live_stamp = None
+        self._note_reload()
+
+    def advance(self, store: CertificateStore, *, is_served: bool) -> bool:
+        """Record a finished test or start one. Return whether the service needs a reload."""
+        scheduler = self._scheduler
+        self._follow_certificate(store)
+        self._follow_crl()
+        if self._is_served not in {None, is_served}:
+            scheduler.invalidate(scheduler.sites)
+        self._is_served = is_served
+        if (results := scheduler.take_results()) is not None and self._record(results):
+            return True
+        if scheduler.is_idle:
+            self._start_due_tests()
+        if scheduler.is_idle or results is not None:
+            self._awaits_test = False
+        return False
 
     def _note_reload(self) -> None:
-        if self._targets and self._hooks.has_had_trust_files():
-            self._save(is_crl_unverified=True)
-        else:
-            self._save(is_crl_unverified=False, crl_test=CRLTest())
+        self._scheduler.invalidate(self._scheduler.sites)
+        self._awaits_test = True
 
-    def _choose_names(self, live: LiveCertificate | None) -> tuple[str, ...] | None:
-        if live is not None:
-            self._save(tested_names=live.sans)
-            return live.sans
-        return (self._record.tested_names or None) if self._hooks.needs_only_copies() else None
+    def _follow_certificate(self, store: CertificateStore) -> None:
+        """List the sites again if the live certificate has changed."""
+        stamp = get_crl_file_inode_and_mtime(store.live_symlink_path)
+        if stamp == self._live_stamp:
+            return
+        sites = list(self._scheduler.sites)
+        plans = {}
+        if live := store.load_live_certificate():
+            plans = self._plan_tests(live.sans)
+            probed = (plan.site for plan in plans.values())
+            sites = site_logic.reconcile(sites, probed, self._config.require_crl_test)
+            self._live_stamp = stamp
+        elif self._hooks.needs_only_copies():  # as after `join --again`
+            plans = self._plan_tests(tuple(site.name for site in sites if site.is_probed))
+        # The site monitor has the record of a site in `[check] sites`.
+        targets = map(parse_tls_probe_target, self._node.settings.check.sites)
+        checked = {Site(target.host, target.port).label for target in targets}
+        self._plans = {label: plan for label, plan in plans.items() if label not in checked}
+        self._scheduler.store(site_logic.reset(sites, checked))
 
-    def _save(self, **changes: object) -> None:
-        self._record = replace(self._record, **changes)
-        with suppress(OSError):
-            replace_file_without_fsync(self._file, msgspec.json.encode(self._record))
+    def _plan_tests(self, sans: tuple[str, ...]) -> dict[str, Plan]:
+        targets: dict[Site, list[str]] = {}
+        for target in self._config.probes:
+            port = parse_tls_probe_target(target).port
+            for path in list_client_paths(target, sans):
+                targets.setdefault(Site(path.name, port), []).append(target)
+        return {site.label: Plan(site, tuple(targets[site]), sans, "newest") for site in targets}
 
-    def _update_is_known(self) -> None:
-        if self._is_known != self._was_served_throughout:
-            self._is_known = self._was_served_throughout
-            self._save(was_tested_while_served=self._is_known)
+    def _follow_crl(self) -> None:
+        """A revocation that the service was not told to load also ends a pass."""
+        sites = [s for s in self._scheduler.sites if s.is_required or s.result == "untested"]
+        if sites and (stamp := get_crl_file_inode_and_mtime(self._crl_file)) != self._crl_stamp:
+            if self._hooks.has_missed_revocations():
+                self._scheduler.invalidate(sites)
+            self._crl_stamp = stamp
 
-    def _test(self, primary: NodeEndpoint, sans: Sequence[str]) -> None:
-        from workers.renewal.services import crl_check  # noqa: PLC0415 (saves memory until it is needed)
+    def _has_equivalent_crl(self) -> bool:
+        """Return whether the node's CRL was not loaded, because it revokes nothing more."""
+        loaded, current = self._hooks.read_crl_versions()
+        return loaded != current and not self._hooks.has_missed_revocations()
 
-        hooks, last, (loaded, current) = self._hooks, self._record.crl_test, self._versions
-        with suppress(MeshError, OSError):
-            expects_newest = (
-                self._record.is_crl_unverified
-                or loaded == current
-                or hooks.has_missed_revocations()
-            )
-            self._result = crl_check.probe_service(
-                self._paths, primary, self._targets, sans, last, expects_newest=expects_newest
-            )
+    def _start_due_tests(self) -> None:
+        scheduler = self._scheduler
+        due = [s for s in scheduler.sites if s.label in self._plans and scheduler.is_due(s)]
+        if not due or not (primary := self._node.find_primary()):
+            return
+        is_equivalent = self._has_equivalent_crl()
+        plans = []
+        for site in due:
+            plan = self._plans[site.label]._replace(site=site)
+            if is_equivalent and site.result == "enforced":
+                plan = plan._replace(revoked="always")
+            plans.append(plan)
+        scheduler.start(primary, plans)
+
+    def _record(self, results: dict[str, Observation]) -> bool:
+        """Record the results, and return whether it takes a reload to decide one of them.
+
+        The test cannot tell an equivalent CRL from an outdated one. A service that may not be
+        reloaded is taken to have the CRL of its last start, unless it was already seen to lack it.
+        """
+        older = [label for label, seen in results.items() if seen.result == "outdated"]
+        if older and self._has_equivalent_crl():
+            if self._hooks.request_crl_reload():
+                return True
+            for site in self._scheduler.sites:
+                if site.label in older and site.result != "outdated":
+                    results[site.label] = results[site.label]._replace(result="enforced")
+        self._scheduler.record(results)
+        return False

@@ -1,137 +1,198 @@
-"""Judge whether a site refuses revoked clients. No I/O."""
+"""Judge whether a site refuses revoked clients, and update its record. No I/O.
 
-from collections.abc import Callable
-from typing import Literal
+A service does not report its CRL, so it is inferred from the client certificates that the service
+refuses. In TLS 1.3 the client finishes the handshake before the server checks its certificate, and
+nginx refuses only in its HTTP response, so what counts is the response after the handshake.
+"""
 
-import msgspec
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Literal, NamedTuple
 
-from broker.wire.console_api import CRLState
+from msgspec.structs import replace
+
+from broker.deploy.sites import FAILURES, Result, Site
 from broker.wire.revocation_checks import VERDICT_HEADER
 
-ServiceResponse = str
-"""How a service responds to a client certificate: its first bytes, or a constant below."""
 REFUSED, SILENT, UNREACHABLE = "refused", "silent", "unreached"
-STATUS_LENGTH = 12
-"""Length of `HTTP/1.1 200`."""
+"""The server closed the connection, sent nothing, or did not get as far as the certificate."""
+STATUS_LENGTH = len("HTTP/1.1 200")
+_READS_CRL = ("enforced", "outdated")
 _OVERLOADED = ("HTTP/1.1 429", "HTTP/1.1 5")
 
+Client = Literal["own", "newest", "always", "none"]
+"""This host's certificate, one that only the newest CRL revokes, one that all do, or none."""
 
-def infer_crl_loaded_by_service(connect: Callable[[str], ServiceResponse]) -> CRLState:
-    """Infer which CRL a service has loaded from its responses to test certificates.
 
-    A certificate counts as accepted if it gets the same response as this host's own. The result is
-    `silent` if the service stops during the test. That closes the open connection just as a refusal
-    does, so a refusal counts only if the service still answers this host and then refuses again.
+class Response(NamedTuple):
+    """A server's first bytes or one of the constants above, and if it asked for a certificate."""
 
-    Args:
-        connect: Returns the response for a certificate: `own` (this host's), `newest` (revoked only
-            in the newest CRL), `always` (revoked in every CRL) or `none` (no certificate).
+    text: str
+    has_asked: bool = True
+
+    @property
+    def status(self) -> str:
+        return self.text[:STATUS_LENGTH]
+
+    @property
+    def is_http(self) -> bool:
+        return self.text.startswith("HTTP/")
+
+    @property
+    def is_from_application(self) -> bool:
+        """Whether an HTTP request got past the check of its certificate."""
+        return self.is_http and self.text[9:].startswith(("2", "3", "401", "404", "405"))
+
+    @property
+    def has_verdict(self) -> bool:
+        """Whether the revocation check has refused the request."""
+        header = f"\r\n{VERDICT_HEADER}: revoked\r\n".lower()
+        return self.status == "HTTP/1.1 403" and header in self.text.lower()
+
+
+class Plan(NamedTuple):
+    """How to test a site.
+
+    Attributes:
+        targets: With the names in `sans`, they give the client paths.
+        revoked: The client that the site has to refuse.
+        needs_verdict: See `classify`.
+        fallback: The address to try if the first one does not answer.
+        follows_change: This is the first test since a reload or a start.
     """
-    if (baseline := connect("own")) == REFUSED:
-        baseline = connect("own")
-    if baseline == UNREACHABLE:
-        return "silent"
-    if baseline == REFUSED:
-        return "shut"
-    states: dict[str, CRLState] = {"newest": "newest", "always": "old", "none": "none"}
-    for which, state in states.items():
-        if (response := connect(which)) == REFUSED:
-            if connect("own") in {REFUSED, UNREACHABLE}:
-                return "silent"
-            response = connect(which)
-        if response == UNREACHABLE:
-            return "silent"
-        if response != baseline:
-            return state
-    return "open"
+
+    site: Site
+    targets: tuple[str, ...]
+    sans: tuple[str, ...]
+    revoked: Client
+    needs_verdict: bool = False
+    fallback: str = ""
+    follows_change: bool = False
 
 
-class CRLTest(msgspec.Struct, frozen=True):
-    """How a service failed the CRL test, or "", and what the earlier tests have shown.
+class Observation(NamedTuple):
+    """The result of a test, and how many connections it took.
 
-    `readers` are the `name:port` pairs known to check a CRL. `public_ports` checked none while the
-    service was healthy. `excused` are the pairs, or whole ports, whose check the operator has
-    turned off. Those in `made_public` were then seen to admit any client, and are excused only
-    for that.
+    `has_passing_path` means that it checks a CRL at the configured address, but fails at another.
     """
 
-    fault: str = ""
-    readers: tuple[str, ...] = ()
-    public_ports: tuple[int, ...] = ()
-    excused: tuple[str, ...] = ()
-    made_public: frozenset[str] = frozenset()
+    result: Result
+    address: str
+    at: int
+    connections: int = 0
+    has_passing_path: bool = False
 
-    def is_excused(self, path: str) -> bool:
-        return path in self.excused or path.rpartition(":")[2] in self.excused
 
-    def excuse(self, sites: tuple[str, ...]) -> "CRLTest":
-        is_named = CRLTest(excused=sites).is_excused
-        return msgspec.structs.replace(
-            self,
-            readers=tuple(path for path in self.readers if not is_named(path)),
-            excused=tuple(sorted({*self.excused, *sites})),
-            made_public=frozenset(path for path in self.made_public if not is_named(path)),
+Connect = Callable[[Client], Response]
+
+
+def classify(connect: Connect, revoked: Client, *, needs_verdict: bool = False) -> Result:
+    """Test one path to a site, which has to refuse the client `revoked`.
+
+    A site that `needs_verdict` may refuse this host for not being on its list, so only the
+    revocation check's own verdict counts there.
+    """
+    result = _try_client(connect, revoked, needs_verdict=needs_verdict)
+    if revoked == "newest" and result in {"admits_revoked", "same_error", "no_verdict"}:
+        result = _try_client(connect, "always", needs_verdict=needs_verdict)
+        return "outdated" if result == "enforced" else result
+    return result
+
+
+def _try_client(connect: Connect, client: Client, *, needs_verdict: bool) -> Result:
+    revoked = connect(client)
+    if revoked.text == UNREACHABLE:
+        return "unreachable"
+    if revoked.has_verdict:
+        return "enforced"
+    if needs_verdict:
+        return "admits_revoked" if revoked.is_from_application else "no_verdict"
+    # A restart also closes a connection, so a close counts only if it happens twice.
+    if (own := connect("own")).text == REFUSED:
+        own = connect("own")
+    if revoked.text == REFUSED:
+        revoked = connect(client)
+    result = _compare(revoked, own)
+    return result if revoked.has_asked or result not in FAILURES else "public"
+
+
+def _compare(revoked: Response, own: Response) -> Result:
+    has_timed_out = SILENT in {revoked.text, own.text} and revoked.status not in {REFUSED, own.text}
+    if UNREACHABLE in {revoked.text, own.text} or has_timed_out:
+        return "unreachable"
+    if own.status in {REFUSED, "HTTP/1.1 400"}:  # nginx refuses a certificate with a 400
+        return "refuses_valid"
+    # A rate limit or a failing backend changes the status without regard to the certificate.
+    is_noise = revoked.text.startswith(_OVERLOADED) or (
+        revoked.is_from_application and not own.is_from_application
+    )
+    if revoked.status != own.status and not is_noise:
+        return "enforced"
+    return "same_error" if revoked.is_http and not revoked.is_from_application else "admits_revoked"
+
+
+def combine(site: Site, paths: Sequence[Observation]) -> Observation:
+    """Return the worst of a site's paths, of which the first is at the configured address.
+
+    A firewall may hide another address from this host. That matters only if the fault was there.
+    """
+    if failed := [path for path in paths if path.result in FAILURES]:
+        worst = min(failed, key=lambda path: list(FAILURES).index(path.result))
+        return worst._replace(has_passing_path=paths[0].result in _READS_CRL)
+    silent = (path for path in paths if path.result == "unreachable")
+    return next((p for p in silent if site.has_fault and p.address == site.address), paths[0])
+
+
+def record(site: Site, seen: Observation) -> Site:
+    """Apply a test. Refusing a revoked client sets the requirement, and silence ends no fault."""
+    if seen.result == "unreachable" and site.has_fault:
+        return site
+    return replace(
+        site,
+        is_required=site.is_required or seen.result in _READS_CRL or seen.has_passing_path,
+        result=seen.result,
+        address=seen.address,
+        tested_at=seen.at,
+    )
+
+
+def needs_confirmation(plan: Plan, seen: Observation) -> bool:
+    """Return whether a test has found a fault that an unfinished reload could explain."""
+    is_new = plan.follows_change or seen.result != plan.site.result
+    return is_new and seen.result in FAILURES and record(plan.site, seen).is_required
+
+
+def invalidate(site: Site) -> Site:
+    """Forget a result from before a change, unless it is a fault."""
+    return site if site.has_fault else replace(site, result="untested")
+
+
+def reconcile(
+    stored: Iterable[Site], probed: Iterable[Site], required: Collection[str]
+) -> list[Site]:
+    """Return a record for each probed site, and for each required one that is no longer probed."""
+    known = {site.label: site for site in stored}
+    current = []
+    for new in probed:
+        site = known.pop(new.label, new)
+        if site.is_among(required) and not site.is_required:
+            site = replace(new, is_required=True)
+        current.append(replace(site, is_probed=True))
+    gone = (replace(invalidate(s), is_probed=False) for s in known.values() if s.is_required)
+    return [*current, *gone]
+
+
+def reset(sites: Iterable[Site], chosen: Collection[str]) -> list[Site]:
+    return [Site(site.name, site.port) if site.is_among(chosen) else site for site in sites]
+
+
+def describe_faults(sites: Sequence[Site]) -> str:
+    """Describe the first failed site, and say what to do about those that cannot be tested."""
+    failed = [f"{s.label} at {s.address} {FAILURES[s.result]}" for s in sites if s.is_probed]
+    texts = failed[:1]
+    if gone := [site.label for site in sites if not site.is_probed]:
+        options = " ".join(f"--reset-crl-test {label}" for label in gone)
+        texts.append(
+            f"{gone[0]} must refuse revoked clients, but can no longer be tested; repeat your "
+            f"`cert add` with that name and --probe, or, if the site is gone, once with {options}"
         )
-
-    def list_faulty_states(self, path: str) -> set[str]:
-        """Return the states, apart from an outdated CRL, in which a site fails the test."""
-        if path in self.readers:
-            return {"none", "open", "error", "shut"}
-        must_check = path in self.made_public or (self.readers and not self.is_excused(path))
-        return {"none"} if must_check else set()  # it may be public
-
-
-def infer_crl_after_reload(
-    connect: Callable[[str], ServiceResponse], *, is_reader: bool
-) -> CRLState | Literal["checked", "error"]:
-    """Like the function above, but from the head of each response, and with two more results.
-
-    `checked` means that the revocation check refuses revoked clients; it has its own test. `error`
-    means that they get the same error page as this host, which a site may also do on purpose.
-    A plain 403 may come from that check too, unless the site is known to read a CRL.
-    """
-    revoked, own = connect("always"), connect("own")
-    if revoked == UNREACHABLE:
-        return "silent"
-    if judge_refusal(revoked) == "newest":
-        return "checked"
-    unused = {"always": revoked, "own": own}
-
-    def get_status(which: str) -> ServiceResponse:
-        response = unused.pop(which, None) or connect(which)
-        # A rate limit or a failing backend changes the status without regard to the certificate.
-        both = own, response
-        is_noise = any(one.startswith(_OVERLOADED) for one in both) and all(
-            one.startswith(_OVERLOADED) or judge_refusal(one) == "none" for one in both
-        )
-        return (own if is_noise else response)[:STATUS_LENGTH]
-
-    state = infer_crl_loaded_by_service(get_status)
-    if state in {"none", "open"} and own.startswith("HTTP/") and judge_refusal(revoked) == "shut":
-        # nginx rejects a certificate with a 400.
-        return "shut" if state == "open" and own.startswith("HTTP/1.1 400") else "error"
-    is_forbidden = state in {"newest", "old"} and revoked.startswith("HTTP/1.1 403")
-    return "checked" if is_forbidden and not is_reader else state
-
-
-def infer_crl_enforced_by_proxy(connect: Callable[[str], ServiceResponse]) -> CRLState:
-    """Infer which CRL a proxy enforces through the revocation check. See the function above.
-
-    The result is `shut` if the proxy fails or refuses without the check's verdict, which proves
-    nothing.
-    """
-    if (state := judge_refusal(connect("newest"))) in {"newest", "silent"}:
-        return state
-    state = judge_refusal(connect("always"))
-    return "old" if state == "newest" else state
-
-
-def judge_refusal(response: ServiceResponse) -> CRLState:
-    """Judge a proxy's answer to a revoked certificate. `newest` means that the check refused it."""
-    if response == UNREACHABLE:
-        return "silent"
-    verdict = f"\r\n{VERDICT_HEADER}: revoked\r\n".lower()
-    if response.startswith("HTTP/1.1 403") and verdict in response.lower():
-        return "newest"
-    is_served = response.startswith(("HTTP/1.1 2", "HTTP/1.1 3"))
-    return "none" if is_served or response[9:12] in {"401", "404", "405"} else "shut"
+    return "; ".join(texts)

@@ -1,48 +1,68 @@
 """Keeps testing that the sites in `[check] sites` refuse a revoked certificate.
 
-A check with the newest CRL protects nothing once a proxy has stopped asking it. The test runs in a
-daemon thread, so that a slow site delays neither a renewal nor a stop.
+A check with the newest CRL protects nothing once a proxy has stopped asking it. The records are in
+the runtime directory, because the settings state the requirement and the broker keeps open sites.
 """
 
-import threading
-from contextlib import suppress
+from msgspec.structs import replace
 
-from broker.clock import boottime_ms
-from broker.errors import MeshError
+from broker.deploy.sites import Site, read_sites
+from broker.runtime.paths import Paths
+from broker.settings.advertised_addresses import split_host_and_port
+from broker.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
+from broker.settings.sections import Settings
+from broker.settings.validation import is_loopback
 from broker.wire.base import Ack
-from broker.wire.node import NodeEndpoint
-from broker.wire.revocation_checks import ReportSites
+from broker.wire.revocation_checks import SITES_MAX, ReportSites
+from workers.renewal.services import site_logic
+from workers.renewal.services.site_scheduler import SiteScheduler
 from workers.shared.loop import WorkerContext
 
-INTERVAL_MS, RETRY_MS, POLL_MS = 40_000, 10_000, 1_000
+INTERVAL_MS, POLL_MS = 40_000, 1_000
 
 
 class SiteMonitor:
-    """Only the CA can sign a test certificate, so nothing is reported while it is away."""
+    """Tests all sites together, because the broker dates a report as a whole."""
 
-    def __init__(self) -> None:
-        self._thread: threading.Thread | None = None
-        self._report: ReportSites | None = None
-        self._due_ms = 0
+    def __init__(self, settings: Settings, paths: Paths) -> None:
+        self._plans = {url: plan_test(url, settings) for url in settings.check.sites[:SITES_MAX]}
+        self._scheduler = SiteScheduler(paths, paths.run, INTERVAL_MS)
+        stored = {site.label: site for site in read_sites(paths.run) or ()}
+        listed = {plan.site.label: plan.site for plan in self._plans.values()}
+        self._scheduler.store(stored.get(label, site) for label, site in listed.items())
 
     def run(self, ctx: WorkerContext) -> int | None:
         """Start a test or report its result. Return a short delay while one is running."""
-        if self._thread is not None and not self._thread.is_alive():
-            if self._report is not None:
-                ctx.ask(self._report, Ack)
-            is_fine = self._report and self._report.enforcing == ctx.settings.check.sites
-            self._due_ms = boottime_ms() + (INTERVAL_MS if is_fine else RETRY_MS)
-            self._thread = self._report = None
-        if self._thread is None and boottime_ms() >= self._due_ms:
+        scheduler = self._scheduler
+        if results := scheduler.take_results():
+            scheduler.record(results)
+            ctx.ask(self._build_report(set(results)), Ack)
+        if scheduler.is_idle and any(map(scheduler.is_due, scheduler.sites)):
             mesh = ctx.node().mesh
             if mesh is not None and mesh.primary is not None:
-                arguments = (ctx, mesh.primary)
-                self._thread = threading.Thread(target=self._test, args=arguments, daemon=True)
-                self._thread.start()
-        return POLL_MS if self._thread else None
+                sites = self._get_sites().items()
+                scheduler.start(mesh.primary, [self._plans[u]._replace(site=s) for u, s in sites])
+        return None if scheduler.is_idle else POLL_MS
 
-    def _test(self, ctx: WorkerContext, primary: NodeEndpoint) -> None:
-        from workers.renewal.services import crl_check  # noqa: PLC0415 (the check is off by default)
+    def _get_sites(self) -> dict[str, Site]:
+        by_label = {site.label: site for site in self._scheduler.sites}
+        return {url: by_label[plan.site.label] for url, plan in self._plans.items()}
 
-        with suppress(MeshError, OSError):
-            self._report = crl_check.probe_sites(ctx.settings, ctx.paths, primary)
+    def _build_report(self, just_tested: set[str]) -> ReportSites:
+        sites = self._get_sites().items()
+        fresh = [(url, site) for url, site in sites if site.label in just_tested]
+        return ReportSites(
+            enforcing=tuple(url for url, site in fresh if site.result == "enforced"),
+            admitting=tuple(url for url, site in sites if site.result == "admits_revoked"),
+            failing=tuple(url for url, site in sites if site.result == "no_verdict"),
+        )
+
+
+def plan_test(url: str, settings: Settings) -> site_logic.Plan:
+    """Seek a site on this host if only a local proxy can reach the check, and else by its name."""
+    target = parse_tls_probe_target(url)
+    site = Site(target.host, target.port, is_required=True)
+    plan = site_logic.Plan(site, (url,), (target.host,), "always", needs_verdict=True)
+    if is_loopback(split_host_and_port(settings.listen.check)[0]):
+        return plan._replace(targets=(replace(target, host=LOCAL_HOST).url,), fallback=url)
+    return plan

@@ -11,7 +11,7 @@ from broker import errors
 from broker.cli.api.client import APIClient
 from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
-from broker.cli.commands.certificates.services import admin
+from broker.cli.commands.certificates.services import admin, site_rows
 from broker.cli.commands.certificates.services.add import add
 from broker.cli.commands.certificates.services.certs import remove, renew_service
 from broker.cli.context import CLIContext
@@ -62,8 +62,13 @@ def show(ctx: CLIContext, *, service: str | None) -> int:
     view = _fill_in_sans_from_cert_file(view, directory)
     versions = certificates.list_certificate_versions(directory)
     held = next((version for version in versions if version.held), None)
+    sites = site_rows.list_checked(ctx.paths, ctx.settings)
     if ctx.json:
-        extra_fields = {"due": due, "held": held.serial if held else None}
+        extra_fields = {
+            "due": due,
+            "held": held.serial if held else None,
+            "sites": [site_rows.to_json(site, now) for site in sites],
+        }
         ctx.screen.print_json(
             "cert-show",
             to_json_value(view) | extra_fields | _build_cert_versions_json(directory, versions),
@@ -75,6 +80,7 @@ def show(ctx: CLIContext, *, service: str | None) -> int:
             [
                 *_build_summary_rows(view, now),
                 ("held", _describe_undeployed(held)),
+                *(site_rows.to_row(site, now) for site in sites),
             ]
         )
     return Exit.ATTENTION if due else Exit.OK

@@ -16,6 +16,7 @@ from broker.deploy.service import (
     ServiceStatus,
     list_configs,
 )
+from broker.deploy.sites import SITES_FILE
 from broker.host.service_files import SERVICES_DIR
 from broker.runtime.files import ensure_private_directory, write_atomic
 from broker.runtime.unsafe_dirs import read_file_in_untrusted_directory
@@ -55,7 +56,7 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
 
 def _read_trust_records(service: ServiceFiles) -> dict[str, bytes]:
     records = {}
-    for name in (TRUST_RECORD_FILE, LOAD_RECORD_FILE):
+    for name in (TRUST_RECORD_FILE, LOAD_RECORD_FILE, SITES_FILE):
         with contextlib.suppress(OSError):
             records[name] = read_file_in_untrusted_directory(service.path.resolve(), name)
     return {name: content for name, content in records.items() if content}

@@ -79,8 +79,8 @@ def test_reinstallation_says_what_to_run_and_purge_lists_keys(tmp_path):
 
 
 def is_crl_test_due(host) -> bool:
-    record = json.loads(shell(host, "cat /var/lib/certmesh/certs/_services/wiki/loaded.json"))
-    return record["is_crl_unverified"] or not record["was_tested_while_served"]
+    sites = json.loads(shell(host, "cat /var/lib/certmesh/certs/_services/wiki/sites.json"))
+    return any(site["result"] != "public" for site in sites)
 
 
 def measure_idle_memory_kb(host) -> int:

@@ -8,12 +8,13 @@ from msgspec.structs import replace
 from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.commands import enforcement
-from broker.cli.commands.certificates.services import certs
+from broker.cli.commands.certificates.services import certs, site_rows
 from broker.cli.commands.guests.output import CRL_NOTE, print_step_after_grant
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
+from broker.deploy.sites import Site
 from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
@@ -82,20 +83,26 @@ def print_all(ctx: CLIContext) -> int:
     return _report_troubles(ctx, rows)
 
 
-def _find_row(ctx: CLIContext, api: APIClient, target: str) -> dict[str, Any]:
-    """Find `SERVICE` or `SERVICE@HOST`. This host's own comes first, and needs no CA."""
+def _find_row(
+    ctx: CLIContext, api: APIClient, target: str
+) -> tuple[dict[str, Any], list[Site] | None]:
+    """Find `SERVICE` or `SERVICE@HOST`. This host's own comes first, and needs no CA.
+
+    Also return its sites, which only its own host knows.
+    """
     name, _, host = target.partition("@")
     local = certs.ServiceFiles.open(ctx, api)
     if host in {"", local.host} and name in local.list_labels():
         (row,) = certs.build_rows(ctx, local, [name])
-        return {key: row[key] for key in row if key != "served"} | {"host": local.host}
+        sites = site_rows.list_for_service(ctx.paths, ctx.settings, local.directory / name)
+        return {key: row[key] for key in row if key != "served"} | {"host": local.host}, sites
     rows = [r for r in _fetch_rows(api) if r["service"] == name and host in {"", r["host"]}]
     if not rows:
         raise _build_not_found_error(ctx, target)
     if len(rows) > 1:
         choices = abbreviate_list([f"{name}@{row['host']}" for row in rows])
         raise ConflictError(f"several hosts have a service {name}", hint=f"choose from {choices}")
-    return rows[0]
+    return rows[0], None
 
 
 def _build_not_found_error(ctx: CLIContext, target: str) -> NotFoundError:
@@ -104,8 +111,11 @@ def _build_not_found_error(ctx: CLIContext, target: str) -> NotFoundError:
 
 
 def show(ctx: CLIContext, target: str) -> int:
-    row = _find_row(ctx, ctx.create_api_client(), target.lower())
+    row, sites = _find_row(ctx, ctx.create_api_client(), target.lower())
+    now = wall_clock_s()
     if ctx.json:
+        if sites is not None:
+            row["sites"] = [site_rows.to_json(site, now) for site in sites]
         ctx.screen.print_json_at_end("cert-show-service", row)
     else:
         ctx.screen.print_label_value_pairs(
@@ -116,6 +126,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("names", ", ".join(row["names"]) or "-"),
                 ("valid until", row["not_after"] or "-"),
                 ("files", row["files"] or "-"),
+                *(site_rows.to_row(site, now) for site in sites or ()),
                 *([("last request", row["refusal"])] if row.get("refusal") else ()),
             ]
         )
