@@ -1,85 +1,50 @@
-"""Installs an X.509 certificate, takes it through the deployment `pipeline`, and keeps a record.
+"""Installs an X.509 certificate, and drives its deployment through `deployment.machine`.
 
 The host certificate and every service certificate go through this code. They differ only in their
-hooks and their `ProbePolicy`.
+hooks and their `Rules`.
 
 A certificate that failed to deploy stays on disk and is retried before a new one is requested. A
-deployment that was interrupted by a kill or shutdown is completed at the next start. To detect
-this, `delivery.json` records the last completed deployment. If it does not name the live
-certificate, that certificate's hooks still have to run.
+deployment that a kill or shutdown has interrupted continues at the next start. If the saved state
+does not name the live certificate, that certificate's hooks still have to run.
 """
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
-from pathlib import Path
-from typing import NamedTuple
+from functools import cached_property
 
 import msgspec
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import CSRRejectedError, MalformedMessageError, NotFoundError
+from broker.errors import CSRRejectedError, NotFoundError
 from broker.runtime import locks
-from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
+from broker.runtime.files import ensure_private_directory
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.settings.sections import RenewalSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import HookRun
-from broker.wire.deployments import DeploymentStep
-from broker.wire.ids import ServedState
-from broker.wire.json_files import decode_json
 from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.work import DryRunHookResult, InstallResult
-from workers.renewal import logic, pipeline, reusable_certificate
+from workers.renewal import logic, reusable_certificate
 from workers.renewal.client_paths import ClientPaths
+from workers.renewal.deployment import driver, host_report, machine
+from workers.renewal.deployment.observer import Observer
+from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
+from workers.renewal.deployment.state_file import StateFile
+from workers.renewal.deployment.tls_target import TLSTarget
 from workers.renewal.hookset import HookSet, build_hook_environment
-from workers.renewal.probe import WAIT_MS, TLSPortProber
-from workers.renewal.probe_policy import ProbePolicy, get_next_check_ms
-from workers.renewal.tls_target import TLSTarget
+from workers.renewal.probe import TLSPortProber
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore, RepairResult
 from workers.shared.certificates.versions import LiveCertificate
 
-ROLLBACK_MARGIN_ATTEMPTS = 2
-"""Roll back only if the old certificate lasts for this many more attempts.
 
-One retry is needed before it expires, and that retry may be late.
-"""
-
-RECORD_FILE = "delivery.json"
-
-SLOW_CHECK_MS = 2_000
-"""A port check that takes this long has probably run into a timeout."""
-
-ROOTS_MAX = 4
-"""Maximum number of roots in a report. A node trusts at most two."""
-
-
-class CertificateInUse(NamedTuple):
-    """The certificate that a service has loaded. Its files may no longer be in the store."""
-
-    serial: str
-    not_after: UnixSeconds
-
-
-class _PortCheck(msgspec.Struct):
-    """One probe of each port. A port that is silent has until `deadline_ms` to come back."""
-
-    live: LiveCertificate
-    record: logic.DeploymentRecord
-    deadline_ms: int
-    started_ms: int
-    ended_ms: int = 0
-    probes: Sequence[logic.ProbeResult] = ()
-
-
-class CertificateDeployer(msgspec.Struct):
+class CertificateDeployer(msgspec.Struct, dict=True):
     """Deploys the certificates of one host or service.
 
     Attributes:
         policy: The `[renewal]` settings, with the probes of this certificate.
-        server_name: The SNI name for probes. If empty, they take all of a client's paths.
+        server_name: The SNI name for probes.
+        paths: A service's client paths, which are probed instead.
     """
 
     store: CertificateStore
@@ -87,18 +52,19 @@ class CertificateDeployer(msgspec.Struct):
     prober: TLSPortProber
     policy: RenewalSettings
     server_name: str
-    probing: ProbePolicy = ProbePolicy()
-    was_check_slow: bool = False
-    _check_ahead: _PortCheck | None = None
+    rules: Rules = Rules()
+    paths: tuple[ClientPaths, ...] = ()
     _logged_damage: str = ""
-    _checked_ms: int | None = None
-    _restart_deadline_ms: int | None = None
-    _paths: tuple[ClientPaths, ...] = ()
 
-    @property
-    def awaits_restart(self) -> bool:
-        """Whether a port has just gone silent, so that `check_ports` should run again soon."""
-        return self._restart_deadline_ms is not None
+    @cached_property
+    def observer(self) -> Observer:
+        return Observer(
+            self.hooks, self.prober, self.rules, self.policy.probe, self.server_name, self.paths
+        )
+
+    @cached_property
+    def state_file(self) -> StateFile:
+        return StateFile(self.store)
 
     def install_and_deploy(
         self, leaf: bytes, issuing: bytes, *roots: bytes, cross: bytes = b""
@@ -120,7 +86,7 @@ class CertificateDeployer(msgspec.Struct):
                     "a concurrent installation has already replaced this certificate"
                 )
             log(EventName.CERTIFICATE_INSTALLED, host=live.host, serial=live.serial)
-            return self._run_deploy_hooks_and_probes(live, event, installed.previous)
+            return self._deploy(live, event, installed.previous)
 
     def find_undeployed_certificate(
         self, criteria: reusable_certificate.CertificateDeploymentRequirements, now: UnixSeconds
@@ -131,19 +97,14 @@ class CertificateDeployer(msgspec.Struct):
         its hooks or probes failed. The live one is not returned when the operator requested a new
         certificate (`criteria.max_age_s`).
         """
-        pending, record = (
-            reusable_certificate.find_newer_undeployed(self.store, criteria, now),
-            self.read_live_cert_deployment_record(),
-        )
-        if pending is not None or criteria.max_age_s or record is None or not record.needs_retry:
+        pending = reusable_certificate.find_newer_undeployed(self.store, criteria, now)
+        health = self.state_file.read().health
+        if pending is not None or criteria.max_age_s or not health.needs_retry:
             return pending
         live = self.store.load_live_certificate()
-        return (
-            live
-            if live is not None
-            and reusable_certificate.is_certificate_reusable(live, criteria, now)
-            else None
-        )
+        if live is None or live.serial != health.serial:
+            return None
+        return live if reusable_certificate.is_certificate_reusable(live, criteria, now) else None
 
     def redeploy(self, certificate: LiveCertificate) -> InstallResult:
         """Deploy a previously installed certificate again. Raises the same errors as `install`."""
@@ -161,20 +122,16 @@ class CertificateDeployer(msgspec.Struct):
             log(EventName.CERTIFICATE_REDELIVERED, host=live.host, serial=live.serial)
             # A certificate that was already live is not rolled back. That decision was made on its
             # first deployment.
-            return self._run_deploy_hooks_and_probes(
-                live, event, "" if is_live or before is None else before.version
-            )
+            return self._deploy(live, event, "" if is_live or before is None else before.version)
 
     def resume_interrupted_deployment(self) -> None:
         """Finish an interrupted deployment, whose hooks may not have run."""
-        live = self.store.load_live_certificate()
-        if live is None or self.read_live_cert_deployment_record() is not None:
+        if self._find_interrupted() is None:
             return
         with self._try_lock_deployment() as acquired:
-            if acquired and self.read_live_cert_deployment_record() is None:
-                previous = self.store.get_previous_version_name()
-                event: logic.HookEvent = "renewed" if previous else "issued"
-                self._run_deploy_hooks_and_probes(live, event, previous)
+            if acquired and (live := self._find_interrupted()):
+                state = self.state_file.read()
+                self._drive(live, state if _describes(state, live) else self._begin_again(live))
 
     def repair_live_certificate(self, roots: Sequence[bytes]) -> bool:
         """Restore an intact version if the live certificate is damaged, and return whether it did.
@@ -191,7 +148,8 @@ class CertificateDeployer(msgspec.Struct):
             )
             if repair is not None and repair.version:
                 self.hooks.clear_finished_hook_attempts()
-                self._deployment_record_path.unlink(missing_ok=True)
+                if live := self.store.load_live_certificate():
+                    self._save(self._begin_again(live))
         except OSError as error:
             repair = RepairResult(f"repair failed: {error}", "")
         detail = repair.detail if repair is not None else ""
@@ -206,155 +164,40 @@ class CertificateDeployer(msgspec.Struct):
         return repair is not None and bool(repair.version)
 
     def check_ports(self, *, wait: bool = False) -> None:
-        """Probe the ports again if that is due, so that the recorded state stays true.
+        """Observe the service if that is due. This also advances a deployment that is under way.
 
-        This also concludes a deployment whose ports were still within their time to switch.
-
-        A service whose port has gone silent may only be restarting, and gets that time as well. A
-        later call decides, so that the other certificates are not held up, unless `wait` is set.
+        With `wait`, block while a port that has just gone silent may be restarting.
         """
-        check, self._check_ahead = self._check_ahead, None
-        if check is None or not check.probes or boottime_ms() - check.ended_ms > WAIT_MS:
-            check = self._plan_port_check()
-        self._restart_deadline_ms = None
-        if check is None:
+        state = self.state_file.read()
+        if (live := self._load_if_check_is_due(state)) is None:
             return
-        live, record, probes = check.live, check.record, check.probes or self._run_port_check(check)
-        is_down = not all(probe.served_serial for probe in probes)
-        if is_down and record.is_working and not self.probing.is_device:
-            if wait:
-                probes = self._probe(live, wait=True)
-            elif check.ended_ms < check.deadline_ms:
-                self._restart_deadline_ms = check.deadline_ms
-                return
-        self._checked_ms = boottime_ms()
-        if self._read_deployment_record() != record:
-            return  # another worker has deployed a certificate in the meantime
-        if not record.is_probing:
-            self._record_port_check(live, record, probes)
-        elif all(probe.served for probe in probes) or (
-            abs(wall_clock_s() - record.at) * 1000 >= self.probing.slow_wait_ms
+        is_idle = state.progress.phase == "done"
+        with (
+            contextlib.nullcontext(enter_result=True)
+            if is_idle
+            else self._try_lock_deployment() as acquired
         ):
-            target = self._make_target(live, "renewed", record.roll_back_to)
-            seen = pipeline.Observation((), probes)
-            self._conclude(target, record, seen, self.probing.slow_wait_ms)
+            seen = self.observer.observe(live, state, wait=wait) if acquired else None
+            # Another worker may have deployed a certificate in the meantime.
+            if seen is not None and self.state_file.read() == state:
+                self._drive(live, state, seen)
 
     def plan_probes_ahead(self) -> Callable[[], object] | None:
         """Return the probes of the next `check_ports`, if it is due, for `probe.run_together`."""
-        check = self._check_ahead = self._plan_port_check()
-        return partial(self._run_port_check, check) if check else None
+        state = self.state_file.read()
+        live = self._load_if_check_is_due(state)
+        return self.observer.plan_probes_ahead(live, state) if live else None
 
-    def _plan_port_check(self) -> _PortCheck | None:
-        record = self._read_deployment_record() if self.policy.probe else None
-        if record is None or not (self.awaits_restart or self._is_port_check_due(record)):
-            return None
-        live = self.store.load_live_certificate()
-        if live is None or live.serial != record.serial:
-            return None  # a deployment is in progress
-        deadline_ms = self._restart_deadline_ms or self.prober.start_deadline_ms()
-        return _PortCheck(live, record, deadline_ms, boottime_ms())
+    def reset_retries(self) -> None:
+        self.state_file.write(machine.reset_retries(self.state_file.read()))
 
-    def _run_port_check(self, check: _PortCheck) -> Sequence[logic.ProbeResult]:
-        check.probes, check.ended_ms = self._probe(check.live, wait=False), boottime_ms()
-        self.was_check_slow = check.ended_ms - check.started_ms >= SLOW_CHECK_MS
-        return check.probes
-
-    def _is_port_check_due(self, record: logic.DeploymentRecord) -> bool:
-        interval_ms = self.probing.get_check_interval_ms(record, wall_clock_s(), boottime_ms())
-        if interval_ms is None:
-            return False
-        checked_ms = self._checked_ms
-        return checked_ms is None or boottime_ms() >= get_next_check_ms(checked_ms, interval_ms)
-
-    def _record_port_check(
-        self,
-        live: LiveCertificate,
-        record: logic.DeploymentRecord,
-        probes: Sequence[logic.ProbeResult],
-    ) -> None:
-        state, detail = self.probing.judge_port_check(record, probes)
-        if (state, detail) == (record.state, record.detail):
-            return
-        is_partial = logic.is_partly_served(probes)
-        is_working = all(probe.served for probe in probes)
-        in_use = live if is_working or is_partial else self._find_certificate_in_use(record)
-        step: DeploymentStep = "probe" if detail and not is_working else ""
-        record = _build_record(live, in_use, state, detail, step)
-        self._write_deployment_record(
-            msgspec.structs.replace(
-                record, is_partial=is_partial, is_unverified=logic.is_unverified(probes)
-            )
-        )
-        if step:
-            log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=detail)
-
-    def _probe(self, live: LiveCertificate, *, wait: bool) -> list[logic.ProbeResult]:
-        targets = self.policy.probe
-        if self.server_name:
-            probe = self.prober.probe if wait else self.prober.probe_each_target_once
-            return list(probe(targets, live.serial, self.server_name))
-        self._paths = self._paths or tuple(
-            ClientPaths(self.prober, target, self.store.directory) for target in targets
-        )
-        deadline_ms = self.prober.start_deadline_ms() if wait else None
-        return [paths.probe(live.serial, live.sans, deadline_ms) for paths in self._paths]
-
-    def describe_state(self) -> logic.DeploymentRecord | None:
-        """Return the record of the last deployment, with the certificate that is in use."""
-        record = self._read_deployment_record()
-        if record is None or record.in_use_until is not None:
-            return record
-        in_use = self._find_certificate_in_use(record)
-        return msgspec.structs.replace(
-            record,
-            in_use=in_use.serial if in_use else "",
-            in_use_until=in_use.not_after if in_use else None,
-        )
-
-    def _find_certificate_in_use(
-        self, record: logic.DeploymentRecord | None
-    ) -> CertificateInUse | None:
-        """Return the certificate that the service last loaded, according to `record`."""
-        if record is None:
-            return None
-        if record.in_use_until is not None:
-            return CertificateInUse(record.in_use, record.in_use_until)
-        if record.step or record.is_probing:
-            return None
-        # An earlier release wrote the record.
-        versions = map(self.store.version, reversed(self.store.list_version_names()))
-        version = next((v for v in versions if v and v.serial == record.serial), None)
-        return CertificateInUse(version.serial, version.not_after) if version else None
+    def describe_state(self) -> Health | None:
+        """Return what was last observed, if anything."""
+        health = self.state_file.read().health
+        return health if health.serial else None
 
     def build_deployment_report(self) -> ReportOwnCertificate:
-        """Build the report of this node's deployed certificate and its deployment state.
-
-        A new certificate is reported only once its deployment has finished. While any worker is
-        still running hooks or probes, the previous one is reported.
-        """
-        live, record = self._load_last_deployed_certificate()
-        damage = self.store.describe_newest_version_damage()
-        if live is None:
-            return ReportOwnCertificate(
-                present=False,
-                serial="",
-                not_before=UnixSeconds(0),
-                not_after=UnixSeconds(0),
-                state="unknown",
-                detail="",
-                damage=damage,
-            )
-        return ReportOwnCertificate(
-            present=True,
-            serial=live.serial,
-            not_before=live.not_before,
-            not_after=live.not_after,
-            state=record.state if record else "installed",
-            detail=record.detail if record else "",
-            roots=live.trusted_root_fingerprints()[:ROOTS_MAX],
-            issuing=live.read_issuing_certificate(),
-            damage=damage,
-        )
+        return host_report.build(self.store, self.describe_state())
 
     def run_hooks_for_event(self, event: str) -> list[HookRun]:
         """Run the hooks for a node event, and return the runs that failed."""
@@ -392,116 +235,52 @@ class CertificateDeployer(msgspec.Struct):
                 hint="fix or remove the hook in hooks.d/pre",
             )
 
-    def _run_deploy_hooks_and_probes(
+    def _deploy(
         self, live: LiveCertificate, event: logic.HookEvent, previous: str
     ) -> InstallResult:
-        """Run the hooks and probes for the live certificate, and roll back if they fail."""
-        target, earlier = self._make_target(live, event, previous), self._read_deployment_record()
-        started_ms, is_slow = boottime_ms(), bool(self.probing.slow_wait_ms)
-        seen = pipeline.activate(target, wait=not is_slow)
-        is_slow = is_slow and not self.hooks.is_reload_skipped
-        self._checked_ms = boottime_ms()
-        if is_slow and not all(probe.served for probe in seen.probes):
-            in_use = self._find_certificate_in_use(earlier)
-            record = _build_record(live, in_use, "installed", "", "")
-            record = msgspec.structs.replace(record, is_probing=True, roll_back_to=previous)
-            self._write_deployment_record(record)
-        else:
-            record = self._conclude(target, earlier, seen, boottime_ms() - started_ms)
-        return InstallResult(live.serial, record.state, record.detail, target.hook_ms)
+        return self._drive(live, self._begin(live, event, previous))
 
-    def _make_target(
-        self, live: LiveCertificate, event: logic.HookEvent, previous: str
-    ) -> TLSTarget:
-        forget_record = partial(self._deployment_record_path.unlink, missing_ok=True)
-        probe = partial(self._probe, live)
-        return TLSTarget(self.store, self.hooks, live, event, previous, probe, forget_record)
-
-    def _conclude(
-        self,
-        target: TLSTarget,
-        earlier: logic.DeploymentRecord | None,
-        seen: pipeline.Observation,
-        took_ms: int,
-    ) -> logic.DeploymentRecord:
-        """Finish the pipeline, and record the result in place of the `earlier` one."""
-        live, previous = target.live, self.store.version(target.previous)
-        probes = [  # the previous certificate is not unrelated, even if it has other names
-            msgspec.structs.replace(probe, foreign_identity="")
-            if previous is not None and probe.served_serial == previous.serial
-            else probe
-            for probe in seen.probes
-        ]
-        attempts_ms = ROLLBACK_MARGIN_ATTEMPTS * (self.policy.attempt_every.ms + took_ms)
-        may_roll_back = self.policy.rollback and logic.can_roll_back_to(
-            previous, attempts_ms, wall_clock_s()
+    def _begin(self, live: LiveCertificate, event: logic.HookEvent, previous: str) -> State:
+        attempt = Progress(
+            serial=live.serial, not_after=live.not_after, event=event, previous=previous
         )
-        was_served = earlier is not None and (earlier.is_working or earlier.is_partial)
-        result = pipeline.conclude(
-            target,
-            seen._replace(probes=probes),
-            self.probing,
-            previous.serial if previous is not None and may_roll_back else "",
-            was_served=was_served and not self.hooks.is_reload_skipped,
-        )
-        is_partial = logic.is_partly_served(probes)
-        has_failed = result.state in logic.RETRYABLE_STATES and not is_partial
-        in_use = self._find_certificate_in_use(earlier) if has_failed else live
-        record = _build_record(target.live, in_use, result.state, result.detail, result.step)
-        record = msgspec.structs.replace(
-            record,
-            is_final=result.is_final,
-            is_partial=is_partial,
-            is_unverified=logic.is_unverified(probes),
-        )
-        self._write_deployment_record(record)
-        if result.is_mismatch:
-            log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=result.detail)
-        return record
+        return machine.begin(self.state_file.read(), attempt)
 
-    def _load_last_deployed_certificate(
-        self,
-    ) -> tuple[LiveCertificate | None, logic.DeploymentRecord | None]:
-        """Return the most recently deployed certificate and its record, if there is one."""
-        live, last = self.store.load_live_certificate(), self._read_deployment_record()
-        if live is None or last is None or last.serial == live.serial:
-            return live, last
-        previous_certificate = self.store.version(self.store.get_previous_version_name())
-        if (
-            previous_certificate is None
-            or previous_certificate.serial != last.serial
-            or previous_certificate.not_after < wall_clock_s()
-        ):
-            return live, None
-        return previous_certificate, last
+    def _begin_again(self, live: LiveCertificate) -> State:
+        previous = self.store.get_previous_version_name()
+        return self._begin(live, "renewed" if previous else "issued", previous)
 
-    def read_live_cert_deployment_record(self) -> logic.DeploymentRecord | None:
-        """Return the live certificate's deployment record, or None if it is unfinished."""
-        live, last = self.store.load_live_certificate(), self._read_deployment_record()
-        return (
-            last if live is not None and last is not None and last.serial == live.serial else None
-        )
+    def _drive(
+        self, live: LiveCertificate, state: State, seen: Observation | None = None
+    ) -> InstallResult:
+        target = TLSTarget(self.store, self.hooks, self.observer, self.policy, live, state.progress)
+        seen = target.add_fallback(seen) if seen else None
+        health = driver.run(target, state, self.rules, self._save, seen).health
+        if health.step == "probe" and health.detail != state.health.detail:
+            log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=health.detail)
+        return InstallResult(live.serial, health.state, health.detail, target.hook_ms)
 
-    def _read_deployment_record(self) -> logic.DeploymentRecord | None:
-        try:
-            with open(f"{self.store.directory}/{RECORD_FILE}", "rb", buffering=0) as file:  # noqa: PTH123 (runs often, and Path is slow)
-                return decode_json(file.read(), logic.DeploymentRecord)
-        except (OSError, MalformedMessageError):
-            return None
-
-    def _write_deployment_record(self, record: logic.DeploymentRecord) -> None:
+    def _save(self, state: State) -> None:
+        before = self.state_file.read()
+        if state == before:
+            return
         live = self.store.load_live_certificate()
-        if live is None or live.serial != record.serial:
+        if live is None or not _describes(state, live):
             return  # this worker was suspended, and another one has deployed a certificate since
-        record = msgspec.structs.replace(record, at=wall_clock_s())
-        # No fsync: if a power failure loses the record, `resume_interrupted_deployment` runs the
-        # hooks again.
-        replace_file_without_fsync(self._deployment_record_path, msgspec.json.encode(record))
-        self.hooks.clear_finished_hook_attempts()
+        self.state_file.write(state)
+        if before.progress.is_pending and not state.progress.is_pending:
+            self.hooks.clear_finished_hook_attempts()
 
-    @property
-    def _deployment_record_path(self) -> Path:
-        return self.store.directory / RECORD_FILE
+    def _find_interrupted(self) -> LiveCertificate | None:
+        live, state = self.store.load_live_certificate(), self.state_file.read()
+        if live is None or not _describes(state, live):
+            return live
+        is_left_to_checks = state.progress.phase == "waiting" and self.rules.is_slow
+        return live if state.progress.is_pending and not is_left_to_checks else None
+
+    def _load_if_check_is_due(self, state: State) -> LiveCertificate | None:
+        live = self.store.load_live_certificate() if self.observer.is_due(state) else None
+        return live if live is not None and _describes(state, live) else None
 
     @contextlib.contextmanager
     def _try_lock_deployment(self) -> Iterator[bool]:
@@ -512,14 +291,9 @@ class CertificateDeployer(msgspec.Struct):
             yield acquired
 
 
-def _build_record(
-    live: LiveCertificate,
-    in_use: LiveCertificate | CertificateInUse | None,
-    state: ServedState,
-    detail: str,
-    step: DeploymentStep,
-) -> logic.DeploymentRecord:
-    serial, not_after = (in_use.serial, in_use.not_after) if in_use else ("", None)
-    return logic.DeploymentRecord(
-        live.serial, state, detail[: logic.DETAIL_LENGTH_MAX], 0, step, serial, not_after
-    )
+def _describes(state: State, live: LiveCertificate) -> bool:
+    """Return whether a state accounts for the certificate that is live."""
+    progress = state.progress
+    if progress.phase == "rolling_back" and live.version == progress.previous:
+        return True
+    return live.serial == (progress.serial if progress.is_pending else state.health.serial)

@@ -126,7 +126,7 @@ class LocalRenewalRunner(msgspec.Struct):
         self.deployer.check_ports(wait=has_once_flag())
         if self.deployer.describe_state() != before:
             self._report_to_broker()
-        return SOON_MS if self.deployer.awaits_restart else None
+        return SOON_MS if self.deployer.observer.awaits_restart else None
 
     def maintain_services(self) -> int | None:
         """Renew and check the service certificates, and report any change.

@@ -1,9 +1,4 @@
-"""Decide whether a renewed certificate was deployed or must be rolled back. No I/O.
-
-A renewal succeeds when its hooks succeed and all probed ports serve the new certificate. Otherwise
-the previous certificate and key are restored, if they exist and the settings allow it. The failure
-is reported until it is fixed.
-"""
+"""Judge and describe the results of hooks and probes, and size work items. No I/O."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
@@ -15,7 +10,7 @@ from broker.text import replace_unprintable
 from broker.wire import work
 from broker.wire.console_api import HookRun
 from broker.wire.deployments import DeploymentStep
-from broker.wire.ids import Hex, ServedState, Text, UnixSeconds
+from broker.wire.ids import ServedState, UnixSeconds
 from broker.wire.node import NodeEndpoint
 
 if TYPE_CHECKING:  # importing it loads cryptography
@@ -48,44 +43,6 @@ DETAIL_LENGTH_MAX = 1024
 LINE_LENGTH_MAX = 200
 EXITED = "exited with status"
 STILL_SERVES = "still serves serial"
-
-
-class DeploymentRecord(msgspec.Struct, frozen=True):
-    """The result of the last deployment, stored next to the certificate versions.
-
-    Attributes:
-        serial: The live certificate.
-        step: The step that failed, if any.
-        in_use: The certificate that the service last loaded. It is older than the live one if the
-            deployment failed and could not be rolled back.
-        is_final: A hook failed or the deployment was rolled back, which no later probe changes.
-        is_probing: The ports still have time to switch. If they do not, `roll_back_to` is restored.
-        is_partial: The service has loaded the certificate, but some clients get another.
-        is_unverified: The ports show no fault, and `detail` says what they could not confirm.
-    """
-
-    serial: Hex
-    state: ServedState
-    detail: Text = ""
-    at: int = 0
-    step: DeploymentStep = ""
-    in_use: Hex = ""
-    in_use_until: UnixSeconds | None = None
-    is_final: bool = False
-    is_probing: bool = False
-    roll_back_to: str = ""
-    is_partial: bool = False
-    is_unverified: bool = False
-
-    @property
-    def is_working(self) -> bool:
-        """Whether the ports answered, and showed no fault."""
-        return self.state == "served" or self.is_unverified
-
-    @property
-    def needs_retry(self) -> bool:
-        """Whether deploying the certificate again may help."""
-        return self.state in RETRYABLE_STATES and not self.is_partial
 
 
 class FailedStep(HookRun, frozen=True):
@@ -349,17 +306,6 @@ def get_issuer_endpoint(item: work.RenewOwnCertificate) -> NodeEndpoint | None:
     if item.primary is None:
         raise NotPrimaryError("the primary is not known", hint="see `certmesh peers` on this host")
     return item.primary
-
-
-def format_deployment_status_message(
-    verdict: DeploymentOutcome, rolled_back_to: str, error_text: str
-) -> str:
-    """Build the deployment status message that is shown to the operator."""
-    parts = [verdict.detail]
-    if rolled_back_to:
-        parts.append(f"rolled back to serial {rolled_back_to[:16]}")
-    parts.append(error_text)
-    return "; ".join(part for part in parts if part)[:DETAIL_LENGTH_MAX]
 
 
 def decode_hook_output_tail(output: bytes) -> str:

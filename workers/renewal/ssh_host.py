@@ -20,10 +20,10 @@ from broker.runtime.logs import log
 from broker.units import UnixSeconds, compute_backoff_ms, compute_due_time
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
-from workers.renewal import pipeline
+from workers.renewal.deployment import driver, machine
+from workers.renewal.deployment.records import Health, Progress, Rules, State
+from workers.renewal.deployment.ssh_target import SSHTarget
 from workers.renewal.logic import DETAIL_LENGTH_MAX
-from workers.renewal.probe_policy import ProbePolicy
-from workers.renewal.ssh_target import SSHTarget
 from workers.shared.loop import WorkerContext
 from workers.shared.push_renewal.report import format_error_with_hint
 from workers.shared.ssh_krls import update_krls
@@ -203,14 +203,14 @@ class SSHHostMaintainer:
             self._request(SSHHostKeyBody(key.line, issued.serial, server.proofs))
         return SSHHostReport(result.state, result.detail, issued.serial, not_after=not_after)
 
-    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> pipeline.Result:
+    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> Health:
         """Have sshd serve the installed certificate."""
         self._ctx.send_heartbeat(5 * openssh.TOOL_TIMEOUT_S * 1000)
         target = SSHTarget(server, self._sshd, certificate, previous, self._wait)
         try:
-            seen = pipeline.activate(target)
-            serial = target.previous_serial
-            return pipeline.conclude(target, seen, ProbePolicy(), serial, was_served=bool(serial))
+            # Nothing is saved, because each check starts by asking sshd what it serves.
+            state = machine.begin(State(), Progress())
+            return driver.run(target, state, Rules(), save=lambda _: None).health
         finally:
             if target.was_reloaded:
                 self._find_sshd(server)

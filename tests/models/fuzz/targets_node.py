@@ -45,7 +45,7 @@ from workers.console.logic import parse_hook_runs
 from workers.enroll.logic import EnrollRequest, SavedJoinState, parse_enroll_request
 from workers.enroll.ticket import TicketFile
 from workers.failover.logic import add_discovered_service, parse_mdns_record
-from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.deployment.state_file import StateFile
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.tls import load_tls_material
 from workers.shared.membership import load_membership
@@ -152,9 +152,8 @@ def _make_sample_membership_json() -> bytes:
 def _fuzz_deployment_record_file(data: bytes) -> None:
     path = write_scratch_file(data, "certs/delivery.json")
     read_last_deployment_result(path.parent)
-    store: Any = SimpleNamespace(directory=path.parent)
-    blank = cast("Any", None)
-    CertificateDeployer(store, blank, blank, blank, "atlas")._read_deployment_record()
+    store: Any = SimpleNamespace(directory=path.parent, version=None, list_version_names=list)
+    StateFile(store).read()
 
 
 def _fuzz_leave_marker(data: bytes) -> None:

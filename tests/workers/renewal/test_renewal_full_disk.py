@@ -46,10 +46,7 @@ def test_resuming_a_deployment_on_a_full_disk_runs_hooks_only_once(paths: Paths)
         open_worker_context(paths, settings, Service.RENEWAL) as context,
     ):
         loop = RenewalLoop(settings, paths)
-        with (
-            simulate_full_disk(),
-            pytest.raises(StorageError, match="cannot write to local storage"),
-        ):
+        with simulate_full_disk():
             loop.run_iteration(context)
         assert sorted(path.name for path in paths.home.glob("ran-*")) == ["ran-1", "ran-2"]
         loop.run_iteration(context)

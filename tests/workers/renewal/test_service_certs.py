@@ -25,7 +25,7 @@ from tests.support.workers.service_cert_harness import (
     log_events,
     read_events,
 )
-from workers.renewal.services import renewer
+from workers.renewal.services import setup as service_setup
 
 
 @pytest.fixture
@@ -289,8 +289,11 @@ def test_corrupt_file_does_not_block_other_services(harness: ServiceCertHarness)
 
 
 @pytest.fixture
-def printer(harness: ServiceCertHarness, home: Path) -> Iterator[TLSDevice]:
+def printer(
+    harness: ServiceCertHarness, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[TLSDevice]:
     """An RSA-only TLS device that still serves its old certificate after a new one was uploaded."""
+    monkeypatch.setattr(service_setup, "_is_on_this_host", lambda _: False)
     with TLSDevice("tls12-rsa") as device:
         upload = f"cp $CERTMESH_LIVE_DIR/combined.pem {home}/uploaded"
         options = {"key": "rsa2048", "probes": (device.target,), "probe_wait_ms": 180_000}
@@ -309,6 +312,7 @@ def test_deployment_state_becomes_served_once_a_slowly_restarting_device_is_back
     clock.advance(120_000)
     assert (harness.renew_due_and_get_error(), harness.state) == ("", "installed")
     printer.load(home / "uploaded")
+    clock.advance(5_000)
     assert (harness.renew_due_and_get_error(), harness.state) == ("", "served")
     assert (printer.server_names[-1], read_events(home)) == (
         harness.names[0],
@@ -347,4 +351,4 @@ def test_unreachable_device_keeps_the_new_certificate_and_is_checked_later(
 def test_service_that_is_probed_by_its_hosts_name_is_no_device(monkeypatch, address, is_own):
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: [(0, 0, 0, "", (address, 0))])
     monkeypatch.setattr("broker.host.addresses._get_route_source_address", lambda _: "192.0.2.1")
-    assert renewer._is_on_this_host("tcp://wiki.lan:443") == is_own
+    assert service_setup._is_on_this_host("tcp://wiki.lan:443") == is_own

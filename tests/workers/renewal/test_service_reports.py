@@ -20,7 +20,7 @@ from tests.support.workers.service_cert_harness import (
     log_events,
     read_events,
 )
-from workers.renewal.services import helper_client, renewer
+from workers.renewal.services import helper_client, reports
 
 
 @pytest.fixture
@@ -169,7 +169,7 @@ def test_failure_is_reported_while_the_disk_is_full_and_saved_later(clock, harne
     harness.refuses = True
     clock.advance(21 * DAY_S * 1000)
     with monkeypatch.context() as patch:
-        patch.setattr(renewer, "_save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        patch.setattr(reports, "save", Mock(side_effect=OSError(errno.ENOSPC, "full")))
         harness.renew_due_and_get_error()
         assert harness.report.step == "issue"
     clock.advance(40_000)

@@ -27,8 +27,9 @@ from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.services import renewer
+from workers.renewal.services import issuance, renewer
 from workers.renewal.services.context import FindPrimary, NodeContext
+from workers.renewal.services.reports import report_corrupt_config
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
@@ -69,7 +70,7 @@ class ServiceCertManager:
 
     def maintain(
         self,
-        issue: renewer.IssueCertificate,
+        issue: issuance.IssueCertificate,
         fetch_renew_at: Callable[[], float],
         on_change: Callable[[], object] = lambda: None,
     ) -> int | None:
@@ -166,7 +167,7 @@ class ServiceCertManager:
             pass  # just removed by `certmesh cert remove`
         except (MeshError, OSError) as error:
             reason = error.detail if isinstance(error, MalformedMessageError) else error
-            renewer.report_corrupt_config(self._directory, label, str(reason))
+            report_corrupt_config(self._directory, label, str(reason))
         self._services[label] = stamp, service
         return service
 

@@ -158,8 +158,9 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             return status if is_answer and not (approved and status.awaits_approval) else None
 
         timeout_ms = REQUEST_TIMEOUT_MS + (config.probe_wait_ms if config.probes else 0)
-        timeout_ms += config.hook_timeout_ms * (
-            bool(config.command) + config.destination.has_reload
+        # A rollback reloads the service a second time.
+        timeout_ms += (
+            2 * config.hook_timeout_ms * (bool(config.command) + config.destination.has_reload)
         )
         status = poll_until_result_or_timeout(
             lambda: read_answer(approved=False), ctx.get_timeout_ms_or_default(timeout_ms)

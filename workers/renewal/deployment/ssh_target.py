@@ -1,4 +1,4 @@
-"""The running sshd, as a target of the deployment pipeline."""
+"""The running sshd, as a target of the deployment driver."""
 
 from collections.abc import Callable, Sequence
 
@@ -8,6 +8,7 @@ from broker.host import openssh, sshd, sshd_usage
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.console_api import HookRun
+from workers.renewal.deployment.records import Observation
 from workers.renewal.logic import ProbeResult
 
 
@@ -21,6 +22,8 @@ class SSHTarget:
         previous_serial: The certificate that sshd served until the reload, or "".
         was_reloaded: Whether sshd was told to reload, after which it may be another process.
     """
+
+    is_reload_skipped = False
 
     def __init__(
         self,
@@ -64,9 +67,12 @@ class SSHTarget:
             return f"{self._mismatch}: {error.detail} ({error.hint or openssh.ENABLE_HINT})"
         return ""
 
-    def probe(self, *, wait: bool) -> Sequence[ProbeResult]:
+    def observe(self, failures: Sequence[HookRun]) -> Observation:
+        return Observation(failures, self._probe(), is_last=True, fallback=self.previous_serial)
+
+    def _probe(self) -> Sequence[ProbeResult]:
         name, serial = str(self._endpoint), _read_serial(self._certificate)
-        if not self._is_served and not self._problem and wait:
+        if not self._is_served and not self._problem:
             self._is_served = not sshd.wait_for(
                 [self._endpoint], lambda at: sshd.serves(at, self._certificate), self._wait
             )
@@ -78,7 +84,7 @@ class SSHTarget:
         description = self._problem or f"{self._mismatch} ({openssh.ENABLE_HINT})"
         return [ProbeResult(name, "", serial, rollback_helps=is_broken, description=description)]
 
-    def roll_back(self, failures: Sequence[HookRun]) -> tuple[str, str]:  # noqa: ARG002 (the protocol)
+    def roll_back(self, cause: str) -> tuple[str, str]:  # noqa: ARG002 (the protocol)
         openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{self._previous}\n".encode())
         log(EventName.CERTIFICATE_ROLLED_BACK, host="ssh", serial=self.previous_serial)
         assert self._daemon is not None

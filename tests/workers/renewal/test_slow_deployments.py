@@ -1,0 +1,159 @@
+"""A container's deployments across iterations, worker restarts, an upgrade and a full disk."""
+
+import errno
+import json
+from ipaddress import ip_address
+from unittest.mock import Mock
+
+import pytest
+
+from broker.cli.node.certificates import read_leaf_summary
+from broker.deploy.messages import DeployResult
+from broker.host import listeners
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.workers.service_cert_harness import DAY_S, ServiceCertHarness
+from workers.renewal import probe
+from workers.renewal.deployment import state_file
+from workers.renewal.logic import ServedCertificate
+from workers.renewal.services.reloader import Reloader
+
+OPTIONS = {
+    "container": "app",
+    "restart": True,
+    "probes": ("tcp://127.0.0.1:8443",),
+    "probe_wait_ms": 120_000,
+}
+
+
+class App(ServiceCertHarness):
+    """Serves the live certificate, or else `serial`. It opens no socket."""
+
+    serial, activity = None, "running"
+    restarts = connections = inspections = 0
+
+    def fetch(self, *_, **__):
+        self.connections += 1
+        if self.serial is None:
+            return ServedCertificate(read_leaf_summary(self.live / "cert.pem").serial)
+        return ServedCertificate(self.serial)
+
+    def send(self, request):
+        self.restarts += request.reload
+        self.inspections += request.observe
+        return DeployResult(activity=self.activity)
+
+    def wait(self, seconds, step_s=5, **options):
+        verdicts = []
+        for _ in range(seconds // step_s):
+            self.clock.advance(step_s * 1000)
+            self.renew_due_and_get_error(**options)
+            verdicts.append(self.report.verdict)
+        return verdicts
+
+
+@pytest.fixture
+def app(paths, settings, monkeypatch):
+    with install_fake_clock() as clock:
+        app = App(paths, settings)
+        app.clock = clock
+        monkeypatch.setattr(probe, "fetch_served_certificate", app.fetch)
+        monkeypatch.setattr(Reloader, "_send", app.send)
+        monkeypatch.setattr(
+            listeners,
+            "list_addresses",
+            lambda _: [] if app.serial == "" else [ip_address("127.0.0.1")],
+        )
+        app.add(**OPTIONS)
+        assert set(app.wait(160, 40)) == {"served"}
+        app.restarts = app.connections = app.inspections = 0
+        yield app
+
+
+@pytest.mark.parametrize("new_process", [False, True])
+def test_wrong_certificate_causes_one_restart_and_no_recovery(app, new_process):
+    app.serial = "ff"
+    assert set(app.wait(1440, 40, new_process=new_process)) == {"stale"}
+    assert app.restarts == 1
+    app.add(**OPTIONS)
+    assert (set(app.wait(400, 40)), app.restarts) == ({"stale"}, 2)
+    app.serial = None
+    assert app.wait(40)[-1] == "served"
+
+
+@pytest.mark.parametrize("at_first", [None, ""])
+@pytest.mark.parametrize(
+    ("activity", "expected"),
+    [("crashing", ("failed", "v0001", 2)), ("stopped", ("waiting", "v0002", 1))],
+)
+def test_late_crash_is_rolled_back_but_a_stop_is_not(app, at_first, activity, expected):
+    app.serial = at_first
+    app.add(renew=True, **OPTIONS)
+    app.wait(90, 45, new_process=True)
+    app.serial, app.activity = "", activity
+    for seconds in (20, 900):
+        assert (app.wait(seconds)[-1], app.live.readlink().name, app.restarts) == expected
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+def test_paused_retries_resume_when_the_certificate_must_be_replaced(app, is_revoked):
+    first = app.report
+    app.serial = first.serial
+    app.wait(21 * DAY_S, 21 * DAY_S)
+    app.wait(200)
+    app.serial = None
+    assert (app.wait(7 * DAY_S, DAY_S)[-1], app.restarts) == ("stale", 2)
+    if is_revoked:
+        app.publish_crl(int(first.serial, 16))
+    assert app.wait(*((5,) if is_revoked else (DAY_S, DAY_S))) == ["served"]
+    assert app.report.not_after > first.not_after
+
+
+def test_crash_loop_is_reported_but_not_restarted(app):
+    app.serial, app.activity = "", "crashing"
+    assert (set(app.wait(400, 40)), app.restarts) == ({"failed"}, 0)
+    app.connections = 0
+    app.wait(120)
+    assert app.connections <= 3
+    app.serial = None
+    assert app.wait(40)[-1] == "failed"
+    app.activity = "running"
+    assert app.wait(40)[-1] == "served"
+
+
+def test_long_interval_still_notices_a_stop(app):
+    app.add(probe_interval_ms=3_600_000, **OPTIONS)
+    app.wait(160)
+    app.connections = app.inspections = 0
+    app.wait(1200, 40)
+    assert (app.connections, app.inspections) == (0, 0)
+    app.serial, app.activity = "", "stopped"
+    assert app.wait(55)[-1] == "waiting"
+
+
+def test_deployment_that_release_0_4_0_began_is_rolled_back(app):
+    app.serial = ""
+    app.add(renew=True, **OPTIONS)
+    file = app.live.parent / state_file.NAME
+    record = json.loads(file.read_text())
+    record |= {
+        "at": record.pop("progress")["reloaded_at"],
+        "is_probing": True,
+        "roll_back_to": "v0001",
+    }
+    file.write_text(json.dumps(record))
+    assert app.wait(120, 40, new_process=True) == ["installed", "installed", "stale"]
+    assert (app.live.readlink().name, app.restarts) == ("v0001", 2)
+
+
+@pytest.mark.parametrize("can_overwrite", [True, False])
+def test_full_disk_does_not_freeze_the_verdict(app, monkeypatch, can_overwrite):
+    full = Mock(side_effect=OSError(errno.ENOSPC, "full"))
+    with monkeypatch.context() as patch:
+        patch.setattr(state_file, "replace_file_without_fsync", full)
+        if not can_overwrite:
+            patch.setattr(state_file.StateFile, "_overwrite", full)
+        app.serial = "ff"
+        assert app.wait(40, 40) == ["stale"]
+        assert app.state == ("stale" if can_overwrite else "served")
+    app.wait(5)
+    assert app.state == "stale"

@@ -1,0 +1,167 @@
+"""Looks at a certificate's ports and unit when that is due. The machine judges what it sees."""
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from broker.clock import boottime_ms, wall_clock_s
+from broker.deploy.messages import Activity
+from workers.renewal import probe_policy
+from workers.renewal.client_paths import ClientPaths
+from workers.renewal.deployment import machine
+from workers.renewal.deployment.records import Observation, Rules, State
+from workers.renewal.hookset import HookSet
+from workers.renewal.logic import ProbeResult
+from workers.renewal.probe import WAIT_MS, TLSPortProber
+from workers.shared.certificates.versions import LiveCertificate
+
+SLOW_CHECK_MS = 2_000
+"""A port check that takes this long has probably run into a timeout."""
+
+
+class _Check(NamedTuple):
+    """One probe of each port. One that is silent has until `grace_ms` to come back."""
+
+    serial: str
+    probes: Sequence[ProbeResult]
+    grace_ms: int
+    ended_ms: int
+
+
+class Observer(msgspec.Struct):
+    """Probes a service's `paths`, or else the `targets` with the SNI name `server_name`."""
+
+    hooks: HookSet
+    prober: TLSPortProber
+    rules: Rules
+    targets: Sequence[str]
+    server_name: str
+    paths: Sequence[ClientPaths]
+    was_check_slow: bool = False
+    _check_ahead: _Check | None = None
+    _checked_ms: int | None = None
+    _inspected_ms: int = 0
+    _grace_ms: int | None = None
+
+    @property
+    def awaits_restart(self) -> bool:
+        """Whether a port has just gone silent, so that it should be checked again soon."""
+        return self._grace_ms is not None
+
+    def observe_after_reload(self, live: LiveCertificate) -> Observation:
+        """Wait for the ports of a fast deployment, and probe those of a slow one once."""
+        probes = self._probe(live, wait=not self.rules.is_slow, force=True)
+        self._checked_ms = self._inspected_ms = boottime_ms()
+        self._grace_ms = self._check_ahead = None
+        is_last = not self.rules.is_slow or self.hooks.is_reload_skipped
+        return Observation((), probes, self._inspect_if_silent(probes), is_last)
+
+    def is_due(self, state: State) -> bool:
+        if self._get_interval_ms(state) is None:
+            self._grace_ms = None
+            return False
+        return self._is_probe_due(state) or self._is_inspection_due(state)
+
+    def plan_probes_ahead(self, live: LiveCertificate, state: State) -> Callable[[], None] | None:
+        """Return the probes of the next `observe`, for `probe.run_together`."""
+        grace_ms = self._grace_ms or self.prober.start_deadline_ms()
+
+        def run() -> None:
+            self._check_ahead = self._check(live, grace_ms, force=self._is_at_deadline(state))
+
+        return run if self._is_probe_due(state) else None
+
+    def observe(self, live: LiveCertificate, state: State, *, wait: bool) -> Observation | None:
+        """Make the observation that is due. Return None if there is nothing to judge yet.
+
+        A port that has just gone silent may only be restarting. A later call decides, so that the
+        other certificates are not held up, unless `wait` is set.
+        """
+        unit = self._inspect() if self._is_inspection_due(state) else None
+        grace_ms = self._grace_ms or self.prober.start_deadline_ms()
+        check = self._take_check_ahead(live)
+        if unit in {"stopped", "crashing"}:
+            check = self._check(live, grace_ms, force=True)
+        elif check is None and self._is_probe_due(state):
+            check = self._check(live, grace_ms, force=self._is_at_deadline(state))
+        if check is None:
+            return None
+        probes, was_silent = check.probes, self.awaits_restart
+        self._grace_ms = None
+        is_down = not all(probe.served_serial for probe in probes)
+        if is_down and self._may_be_restarting(state):
+            if wait:
+                probes = self._probe(live, wait=True, force=True)
+            elif check.ended_ms < check.grace_ms:
+                unit = unit or (None if was_silent else self._inspect())
+                if unit != "crashing":
+                    self._grace_ms = check.grace_ms
+                    return None
+        if all(probe.served for probe in probes):
+            # A service in a crash loop answers now and then, which is no recovery.
+            has_crashed = state.health.state == "failed" and state.progress.phase == "done"
+            return Observation(probes=probes, unit=self._inspect() if has_crashed else "unknown")
+        if unit is None and state.progress.is_pending and not self._is_at_deadline(state):
+            return Observation(probes=probes)
+        return Observation(probes=probes, unit=unit or self._inspect_if_silent(probes))
+
+    def _may_be_restarting(self, state: State) -> bool:
+        return state.health.is_working and not (state.progress.is_pending or self.rules.is_device)
+
+    def _get_interval_ms(self, state: State) -> int | None:
+        if not self.targets and not state.progress.is_pending:
+            return None
+        return probe_policy.get_check_interval_ms(state, self.rules, wall_clock_s(), boottime_ms())
+
+    def _is_probe_due(self, state: State) -> bool:
+        if self._checked_ms is None or self._check_ahead is not None:
+            return True
+        if self.awaits_restart or self._is_at_deadline(state):
+            return True
+        interval_ms = self._get_interval_ms(state) or 0
+        if self.was_check_slow and not state.progress.is_pending:  # timeouts hold up the others
+            interval_ms = max(interval_ms, probe_policy.CHECK_INTERVAL_MS)
+        return boottime_ms() >= probe_policy.get_next_check_ms(self._checked_ms, interval_ms)
+
+    def _is_inspection_due(self, state: State) -> bool:
+        if not self.rules.is_watched or state.progress.phase == "done":
+            return False
+        return boottime_ms() >= self._inspected_ms + probe_policy.UNIT_INTERVAL_MS
+
+    def _is_at_deadline(self, state: State) -> bool:
+        is_open = state.progress.phase != "done"
+        return is_open and machine.is_past_deadline(state.progress, self.rules, wall_clock_s())
+
+    def _take_check_ahead(self, live: LiveCertificate) -> _Check | None:
+        check = self._check_ahead
+        self._check_ahead = None
+        if check is None or check.serial != live.serial:
+            return None
+        return check if boottime_ms() - check.ended_ms <= WAIT_MS else None
+
+    def _check(self, live: LiveCertificate, grace_ms: int, *, force: bool) -> _Check | None:
+        """Probe each port once. Return None if their budgets have deferred all of them."""
+        started_ms = self._checked_ms = boottime_ms()
+        force = force or self.awaits_restart
+        if not force and self.paths and all(paths.get_delay_ms() for paths in self.paths):
+            return None
+        probes = self._probe(live, wait=False, force=force)
+        self.was_check_slow = boottime_ms() - started_ms >= SLOW_CHECK_MS
+        return _Check(live.serial, probes, grace_ms, boottime_ms())
+
+    def _probe(self, live: LiveCertificate, *, wait: bool, force: bool) -> Sequence[ProbeResult]:
+        if not self.paths:
+            probe = self.prober.probe if wait else self.prober.probe_each_target_once
+            return probe(self.targets, live.serial, self.server_name)
+        until_ms = self.prober.start_deadline_ms() if wait else boottime_ms()
+        return [
+            one.probe(live.serial, live.sans, until_ms if force else None) for one in self.paths
+        ]
+
+    def _inspect_if_silent(self, probes: Sequence[ProbeResult]) -> Activity:
+        return "unknown" if all(probe.served_serial for probe in probes) else self._inspect()
+
+    def _inspect(self) -> Activity:
+        self._inspected_ms = boottime_ms()
+        return self.hooks.observe()

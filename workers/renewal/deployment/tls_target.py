@@ -1,0 +1,103 @@
+"""The hooks and ports of an X.509 certificate, as a target of the deployment driver."""
+
+from collections.abc import Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.clock import boottime_ms, wall_clock_s
+from broker.errors import MeshError
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
+from broker.settings.sections import RenewalSettings
+from broker.wire.console_api import HookRun
+from workers.renewal import logic
+from workers.renewal.deployment.observer import Observer
+from workers.renewal.deployment.records import Observation, Progress
+from workers.renewal.hookset import HookSet, build_hook_environment
+from workers.shared.certificates.store import CertificateStore
+from workers.shared.certificates.versions import LiveCertificate
+
+ROLLBACK_MARGIN_ATTEMPTS = 2
+"""Roll back only if the old certificate lasts for this many more attempts.
+
+One retry is needed before it expires, and that retry may be late.
+"""
+
+
+class TLSTarget(msgspec.Struct):
+    """One attempt to deploy a certificate.
+
+    Attributes:
+        live: The installed certificate, or after a rollback the restored one.
+        hook_ms: How long the deploy hooks took.
+    """
+
+    store: CertificateStore
+    hooks: HookSet
+    observer: Observer
+    policy: RenewalSettings
+    live: LiveCertificate
+    attempt: Progress
+    hook_ms: int = 0
+
+    @property
+    def is_reload_skipped(self) -> bool:
+        return self.hooks.is_reload_skipped
+
+    def reload(self) -> Sequence[HookRun]:
+        started_ms = boottime_ms()
+        runs = self.hooks.run("deploy", self.attempt.event, self._build_environment())
+        self.hook_ms = boottime_ms() - started_ms if runs else 0
+        return logic.select_failed(runs)
+
+    def observe(self, failures: Sequence[HookRun]) -> Observation:
+        if failures:
+            return self.add_fallback(Observation(failures, unit=self.hooks.observe()))
+        return self.add_fallback(self.observer.observe_after_reload(self.live))
+
+    def add_fallback(self, seen: Observation) -> Observation:
+        """Complete an observation with the certificate that a rollback may restore now."""
+        previous = (
+            None if self.attempt.phase == "done" else self.store.version(self.attempt.previous)
+        )
+        if previous is None or previous.serial == self.attempt.serial:
+            return seen
+        probes = seen.probes and [  # it is not unrelated, even if it has other names
+            replace(probe, foreign_identity="") if probe.served_serial == previous.serial else probe
+            for probe in seen.probes
+        ]
+        took_ms = self.hook_ms + (0 if seen.failures else self.observer.rules.wait_ms)
+        attempts_ms = ROLLBACK_MARGIN_ATTEMPTS * (self.policy.attempt_every.ms + took_ms)
+        may_roll_back = self.policy.rollback and logic.can_roll_back_to(
+            previous, attempts_ms, wall_clock_s()
+        )
+        return replace(seen, probes=probes, fallback=previous.serial if may_roll_back else "")
+
+    def roll_back(self, cause: str) -> tuple[str, str]:
+        """Restore the previous version and rerun its hooks. Errors in `cause` are not repeated."""
+        try:
+            self.live = self.store.rollback(self.attempt.previous, instead_of=self.live.version)
+        except MeshError as error:
+            return "", f"rollback failed: {error.detail}"
+        except OSError as error:
+            return "", f"rollback failed: {error}"
+        log(EventName.CERTIFICATE_ROLLED_BACK, host=self.live.host, serial=self.live.serial)
+        runs = self.hooks.run_after_rollback(self.attempt.event, self._build_environment())
+        again = logic.select_failed(runs)
+        what = next((run.step for run in again if isinstance(run, logic.FailedStep)), "hook")
+        messages = dict.fromkeys(
+            f"the {what} also fails with the previous certificate"
+            if text in cause
+            else f"after the rollback, {text}"
+            for text in map(logic.describe_hook_failure, again)
+        )
+        return self.live.serial, "; ".join(messages)
+
+    def finish(self) -> str:
+        """Run the post hooks."""
+        runs = self.hooks.run("post", self.attempt.event, self._build_environment())
+        return logic.describe_hook_failures(logic.select_failed(runs))
+
+    def _build_environment(self) -> dict[str, str]:
+        return build_hook_environment(self.store, self.live)

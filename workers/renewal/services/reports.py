@@ -1,0 +1,103 @@
+"""Builds and saves the status that `certmesh cert` and the node's report both read."""
+
+import contextlib
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
+from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
+from broker.runtime.log_events import EventName
+from broker.runtime.logs import log
+from broker.wire.deployments import (
+    STORED_MAX,
+    DeploymentReport,
+    DeploymentState,
+    DeploymentStep,
+    StoredCertificate,
+)
+from workers.renewal import logic
+from workers.renewal.deployment.records import Health
+from workers.shared.certificates.store import CertificateStore
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """Something that needs attention, and the state that it puts the service in."""
+
+    state: DeploymentState
+    step: DeploymentStep
+    text: str
+    is_down: bool = False
+    fails_crl_test: bool = False
+
+
+def build(
+    config: ServiceCertificateConfig,
+    store: CertificateStore,
+    record: Health | None,
+    faults: list[Fault],
+    *,
+    lacks_crl: bool,
+) -> DeploymentReport:
+    """Combine the last deployment with the errors of the other tasks."""
+    place = config.place or str(store.live_symlink_path)
+    report = DeploymentReport(
+        store.host,
+        "unknown",
+        place=place,
+        probes=config.probes,
+        setup=config.setup,
+        changed_at=config.changed_at,
+    )
+    if record is not None:
+        report = replace(
+            _add_stored_certificates(store, report, record.in_use),
+            state=record.state,
+            serial=record.in_use,
+            not_after=record.in_use_until,
+        )
+    if lacks_crl:
+        report = replace(report, state="failed")
+    if not faults:
+        return replace(report, verdict=report.state)
+    first, detail = faults[0], "; ".join(f.text for f in faults)[: logic.DETAIL_LENGTH_MAX]
+    return replace(
+        report,
+        verdict=first.state,
+        step=first.step,
+        detail=detail,
+        is_down=first.is_down,
+        fails_crl_test=first.fails_crl_test,
+    )
+
+
+def _add_stored_certificates(
+    store: CertificateStore, report: DeploymentReport, in_use: str
+) -> DeploymentReport:
+    with contextlib.suppress(OSError):
+        versions = filter(None, map(store.version, reversed(store.list_version_names())))
+        stored = [StoredCertificate(v.serial, v.not_after) for v in versions if v.serial != in_use]
+        report = replace(report, stored=tuple(stored[:STORED_MAX]))
+    live = store.load_live_certificate()
+    return replace(report, is_client=live is not None and live.is_client)
+
+
+def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
+    """Mark a service as failed because its configuration cannot be read."""
+    detail = (
+        f"{directory / label}.json is corrupt; repeat certmesh cert add {label} with its options "
+        f"({reason})"
+    )[: logic.DETAIL_LENGTH_MAX]
+    status = read_status(directory, label)
+    report = replace(
+        status.report, state="failed", verdict="failed", step="issue", detail=detail, is_down=False
+    )
+    log(EventName.CERTIFICATE_RENEWAL_FAILED, host=label, detail=detail)
+    with contextlib.suppress(OSError):
+        save(directory, replace(status, report=report))
+
+
+def save(directory: Path, status: ServiceStatus) -> None:
+    service_dir = ensure_private_directory(directory / status.report.label)
+    replace_file_without_fsync(service_dir / STATUS_FILE, msgspec.json.encode(status))

@@ -1,0 +1,59 @@
+"""Turns a service's configuration into its deployer and the rules of its deployments."""
+
+import socket
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from broker.deploy.service import ServiceCertificateConfig
+from broker.host.addresses import is_local_address
+from broker.settings.probe_target import parse_tls_probe_target
+from workers.renewal import probe
+from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.client_paths import ClientPaths
+from workers.renewal.deployment.records import Rules
+from workers.renewal.services.context import NodeContext
+from workers.renewal.services.hooks import ServiceHooks
+from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
+from workers.shared.certificates.store import CertificateStore
+
+
+def build_deployer(
+    node: NodeContext,
+    directory: Path,
+    label: str,
+    config: ServiceCertificateConfig,
+    hooks: ServiceHooks,
+) -> CertificateDeployer:
+    policy = replace(node.settings.renewal, probe=config.probes)
+    store = CertificateStore(
+        directory, label, policy.keep_versions, key_type=config.key, is_service=True
+    )
+    prober = probe.TLSPortProber(
+        node.waiter,
+        wait_ms=min(config.probe_wait_ms, probe.WAIT_MS),
+        roots=node.roots,
+        revoked_serials=RevokedSerials(node.paths.trust / CRL_FILE),
+    )
+    is_managed = bool(config.unit or config.container)
+    rules = Rules(
+        is_strict=False,
+        is_device=not is_managed and not all(map(_is_on_this_host, config.probes)),
+        is_watched=is_managed and bool(config.probes),
+        restarts=config.restart,
+        wait_ms=config.probe_wait_ms,
+        is_slow=config.probe_wait_ms > probe.WAIT_MS,
+        interval_ms=config.probe_interval_ms,
+        backoff_min_ms=policy.backoff_min.ms,
+        backoff_max_ms=policy.backoff_max.ms,
+    )
+    paths = tuple(ClientPaths(prober, target, store.directory, config) for target in config.probes)
+    return CertificateDeployer(store, hooks, prober, policy, "", rules, paths)
+
+
+def _is_on_this_host(target: str) -> bool:
+    try:
+        found = socket.getaddrinfo(parse_tls_probe_target(target).host, None)
+    except (OSError, ValueError):
+        return False
+    return any(is_local_address(str(address[0])) for *_, address in found)

@@ -1,0 +1,53 @@
+"""The schedule and last error of one of a service's recurring tasks."""
+
+import contextlib
+from collections.abc import Iterator
+
+import msgspec
+
+from broker import errors
+from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.clock import boottime_ms
+from broker.settings.sections import RenewalSettings
+from broker.units import compute_backoff_ms
+from broker.wire.deployments import (
+    DeploymentStep,
+)
+from workers.renewal import logic
+from workers.shared.push_renewal.report import format_error_with_hint
+
+
+class Task(msgspec.Struct):
+    """When a recurring task is due, and the step and text of its last error."""
+
+    due_ms: int = 0
+    failures: int = 0
+    step: DeploymentStep = ""
+    error: str = ""
+    hint: str = ""
+
+    def succeed(self, next_in_ms: int) -> None:
+        self.due_ms, self.failures = boottime_ms() + next_in_ms, 0
+
+    def back_off(self, policy: RenewalSettings, left_s: int = 0) -> None:
+        """Schedule a retry, sooner if the certificate has only `left_s` to go."""
+        delay_ms = compute_backoff_ms(self.failures, policy.backoff_min.ms, policy.backoff_max.ms)
+        if left_s > 0:
+            delay_ms = min(delay_ms, max(policy.backoff_min.ms, left_s * 1000 // 4))
+        self.due_ms, self.failures = boottime_ms() + delay_ms, self.failures + 1
+
+    @contextlib.contextmanager
+    def record_errors(self, label: str, step: DeploymentStep) -> Iterator[None]:
+        self.step, self.error, self.hint = step, "", ""
+        try:
+            yield
+        except errors.MeshError as error:
+            self.error, self.hint = (
+                format_error_with_hint(error),
+                error.hint[: logic.DETAIL_LENGTH_MAX],
+            )
+        except OSError as error:
+            failure = errors.StorageError(f"cannot write to local storage: {error}")
+            self.error = format_error_with_hint(failure)
+        except PARSE_ERRORS as error:
+            self.error = f"a file of {label} is malformed: {error}"
