@@ -157,3 +157,12 @@ def test_full_disk_does_not_freeze_the_verdict(app, monkeypatch, can_overwrite):
         assert app.state == ("stale" if can_overwrite else "served")
     app.wait(5)
     assert app.state == "stale"
+
+
+def test_rollback_that_an_error_interrupts_is_resumed(app, monkeypatch):
+    app.add(renew=True, **OPTIONS)
+    app.serial, app.activity = "", "crashing"
+    with monkeypatch.context() as patch:
+        patch.setattr(Reloader, "copy_and_reload", Mock(side_effect=OSError(errno.EIO, "error")))
+        app.wait(5)
+    assert (set(app.wait(60)), app.restarts) == ({"failed"}, 2)

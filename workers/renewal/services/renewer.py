@@ -179,6 +179,8 @@ class ServiceRenewer:
             is_retrying = self._state.health.needs_retry and not self._state.progress.strikes
             if not self._renewal.failures and not is_retrying:
                 self._renewal.due_ms = 0  # the new CRL may list this service
+        if self._state.progress.phase in {"reloading", "rolling_back"} and not self._renewal.error:
+            self._renewal.due_ms = min(self._renewal.due_ms, self._check.due_ms)  # to resume it
         if self._needs_extra_checks() and self._deployer.observer.is_due(self._state):
             self._check.due_ms = 0
 
