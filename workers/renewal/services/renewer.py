@@ -402,7 +402,7 @@ class ServiceRenewer:
             detail = record.detail
             if record.in_use and machine.has_given_up(self._state):
                 detail += (
-                    f"; retries are paused, so fix that and run certmesh cert add {self._label}"
+                    f"; retries are paused, so fix that and run certmesh cert renew {self._label}"
                 )
             yield reports.Fault("waiting" if is_down else record.state, step, detail, is_down)
         hooks = self._hooks
