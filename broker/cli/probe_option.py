@@ -9,6 +9,8 @@ from broker.settings.probe_target import TARGET_FORMS, TARGETS_MAX, normalize_pr
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+NO_PROBE = ("none",)
+"""The value of a service's `--probe none`."""
 _UNKNOWN_HOST = "host.invalid"
 
 
@@ -35,6 +37,10 @@ def probe_option(
     def validate(
         _ctx: click.Context, _param: click.Parameter, values: tuple[str, ...]
     ) -> tuple[str, ...]:
+        if is_service and "none" in (given := set(map(str.lower, values))):
+            if len(given) > 1:
+                raise click.BadParameter("give either none or targets, not both")
+            return NO_PROBE
         try:
             targets = tuple(dict.fromkeys(map(normalize, values)))
         except ValueError as error:

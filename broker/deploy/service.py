@@ -155,6 +155,8 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
             has_command=bool(self.command or self.root_command),
             run_as="root" if self.root_command and not self.container else self.run_as,
             container=self.container and f"{Path(self.engine).name}:{self.container}",
+            probe_interval_ms=self.probe_interval_ms,
+            require_crl_test=self.require_crl_test,
         )
 
 

@@ -18,16 +18,23 @@ from broker.guests import served
 from broker.guests.grants import require_active_guest
 from broker.guests.handlers import get_guest
 from broker.guests.state import GuestState, ProbeKey, ProbeTargetScheduleEntry
+from broker.ledger.rows import GuestRow
 from broker.node import standby_levels
 from broker.processes.leases import make_wrong_result_type_error
 from broker.processes.logic.lease import WorkLease
 from broker.processes.state import POLL_DELAY_MS_MAX, Candidate, LeasableWorkCallbacks
-from broker.settings.probe_target import TARGETS_MAX, choose_server_name, normalize_probe_target
+from broker.settings.probe_target import (
+    TARGETS_MAX,
+    choose_server_name,
+    normalize_probe_target,
+    parse_tls_probe_target,
+)
 from broker.units import BACKDATE_S, Millis
 from broker.wire.events import WorkAvailable
 from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts_guests import GuestProbesChanged
 from broker.wire.guests import ChangeGuestProbes, CheckGuestProbes, GetGuest, GuestView
+from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Service
 from broker.wire.work import GuestProbeResult, ProbeGuest, WorkResult
 
@@ -35,6 +42,8 @@ INTERVAL_MS = 3_600_000
 JITTER = 0.1
 FAST_INTERVAL_MS, FAST_PERIOD_S = 60_000, 900
 """After issuance, probe at this interval until the certificate is served or the period ends."""
+QUIET_FAST_INTERVAL_MS = 900_000
+"""For mail, database and MQTT servers, which log each connection and may ban the primary."""
 FIRST_CHECK_SPREAD_MS = 120_000
 """A new primary spreads its first checks over this time."""
 CONCURRENT_MAX = 2
@@ -143,7 +152,22 @@ def _iter_due_probes(guests: GuestState, caller: Caller) -> Iterator[Candidate]:
         if (guest := guests.ledger.get_guest(guest_id)) is not None:
             server_name = choose_server_name(target, guest.names, guest.below)
             networks = mesh.policy.networks
-            yield key, ProbeGuest(guests.node.host, guest_id, target, server_name, networks)
+            others = _list_other_names(guests, guest, target)
+            yield key, ProbeGuest(guests.node.host, guest_id, target, server_name, networks, others)
+
+
+def _list_other_names(guests: GuestState, guest: GuestRow, target: str) -> tuple[str, ...]:
+    """Return the names that a target stands for, which are those without a target of their own.
+
+    A target at one of the names stands only for itself, except at the first, which is the default.
+    """
+    host = parse_tls_probe_target(target).host
+    names = [name for name in guest.names if not name.startswith("*")]
+    if is_dns_name(host) and host in names[1:]:
+        return ()
+    rows = guests.ledger.list_probes_of_guest(guest.guest_id)
+    taken = {parse_tls_probe_target(row.target).host for row in rows} - {host}
+    return tuple(name for name in names if name not in taken)
 
 
 def _get_next_guest_probe_delay_ms(guests: GuestState, caller: Caller) -> int:
@@ -198,19 +222,19 @@ def _record_guest_probe_result(
     )
     awaits_new_certificate = state != "served" and age_s < FAST_PERIOD_S
     fault = served.get_probe_state_if_alert_is_due(ledger, guest_id, row, caller.now)
+    is_quiet = parse_tls_probe_target(target).is_quiet
+    fast_ms = QUIET_FAST_INTERVAL_MS if is_quiet else FAST_INTERVAL_MS
     jitter = 1 - JITTER * guests.core.random_fraction()
 
     def update_probe_status_and_schedule() -> None:
         check.checked_at, check.is_running = caller.now, False
         check.error = "" if answered else result.error or "no answer"
-        check.remark = remark
+        check.remark = "; ".join(filter(None, (remark, result.error))) if answered else ""
         if answered:
             check.foreign_count = check.foreign_count + 1 if state == "foreign" else 0
             check.fault = fault
         recheck_soon = awaits_new_certificate or (answered and check.foreign_count == 1)
-        check.due_ms = caller.now_ms + (
-            FAST_INTERVAL_MS if recheck_soon else int(INTERVAL_MS * jitter)
-        )
+        check.due_ms = caller.now_ms + (fast_ms if recheck_soon else int(INTERVAL_MS * jitter))
 
     batch.after_commit.append(update_probe_status_and_schedule)
 

@@ -56,11 +56,12 @@ def choose_worst_observation(
     """
     anchors = read_trust_anchors_from_ledger(guests.authority)
     roots = anchors.all if anchors else ()
-    has_several_addresses = len({chain.address for chain in chains}) > 1
+    has_several_addresses = len({chain.address for chain in chains if not chain.path}) > 1
     judged, remarks = [], []
     for chain in chains:
         audience = f" to {chain.key_type} clients" if chain.key_type else ""
         audience += f" at {chain.address}" if has_several_addresses else ""
+        audience = f" for {chain.path}" if chain.path else audience
         record = build_observed_certificate_record(guests, guest, last, chain.certificates[0])
         if record.serial and roots:
             if problem := chain_check.find_chain_problem(chain.certificates, roots, now):

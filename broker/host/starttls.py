@@ -11,7 +11,8 @@ from typing import Final
 
 from broker.clock import boottime_ms
 from broker.host.addresses import is_local_address
-from broker.settings.probe_target import LOCAL_HOST, Scheme, TLSProbeTarget, is_ip_address
+from broker.settings.probe_target import LOCAL_HOST, Scheme, TLSProbeTarget
+from broker.wire.hostname import is_ip_address
 
 SSL_REQUEST: Final = (8).to_bytes(4) + (80_877_103).to_bytes(4)
 """The SSLRequest message of the PostgreSQL protocol. A server that supports TLS replies `S`."""

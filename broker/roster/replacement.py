@@ -145,6 +145,9 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
     words += (flag for flag, is_set in flags.items() if is_set)
     words += _repeat("--restart" if setup.restart else "--reload", setup.units)
     words += _repeat("--probe", report.probes)
+    if setup.probe_interval_ms:
+        words += ("--probe-interval", format_duration_exact(setup.probe_interval_ms))
+    words += _repeat("--require-crl-test", setup.require_crl_test)
     notes = []
     if any(map(_has_machine_address, report.probes)):
         notes.append("replace the address in --probe if it has changed")

@@ -11,8 +11,9 @@ from ipaddress import ip_address
 from typing import Final, Literal, NamedTuple, cast, get_args
 
 import msgspec
+from msgspec.structs import replace
 
-from broker.wire.hostname import is_dns_name
+from broker.wire.hostname import is_dns_name, is_ip_address
 
 Scheme = Literal["tcp", "postgresql", "smtp", "imap", "ldap", "mysql"]
 PORT_MAX = 65_535
@@ -142,17 +143,9 @@ def list_client_paths(
     parsed, names = parse_tls_probe_target(target), list_server_names(target, sans)
     paths = [ClientPath(name, one) for one in (target, *other_targets) for name in names]
     if names != [parsed.host.lower()] and not parsed.is_loopback_only:
-        for address in filter(is_ip_address, sans):
-            paths.append(ClientPath("", TLSProbeTarget(parsed.scheme, address, parsed.port).url))
+        at_addresses = (replace(parsed, host=san) for san in sans if is_ip_address(san))
+        paths += (ClientPath("", one.url) for one in at_addresses)
     return list(dict.fromkeys(paths))
-
-
-def is_ip_address(text: str) -> bool:
-    try:
-        ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def normalize_probe_target(

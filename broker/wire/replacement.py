@@ -7,6 +7,7 @@ from msgspec import Meta
 from broker.wire import ids
 from broker.wire.base import Body
 
+REQUIRED_SITES_MAX = 16
 _Word = Annotated[str, Meta(max_length=256)]
 
 
@@ -29,6 +30,8 @@ class ServiceSetup(Body, frozen=True, omit_defaults=True):
     has_command: bool = False
     run_as: ids.Text = ""
     container: ids.Text = ""
+    probe_interval_ms: ids.Count = 0
+    require_crl_test: Annotated[tuple[ids.Text, ...], Meta(max_length=REQUIRED_SITES_MAX)] = ()
 
 
 class ReplacementStep(Body, frozen=True):

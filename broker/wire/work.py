@@ -119,13 +119,17 @@ class ValidateChallenge(RedactedRepr, Message, frozen=True, tag="validate"):
 
 
 class ProbeGuest(Message, frozen=True, tag="probe-guest"):
-    """Read the certificate at a guest's port. Only addresses within `networks` are contacted."""
+    """Read the certificate at a guest's port. Only addresses within `networks` are contacted.
+
+    Those of `other_names` that the port's certificate has are probed too.
+    """
 
     host: Host
     guest_id: Hex
     target: Text
     server_name: Text
     networks: tuple[Text, ...]
+    other_names: tuple[Text, ...] = ()
 
 
 WorkItem = (
@@ -260,15 +264,17 @@ class PresentedChain(Body, frozen=True):
     """The unverified certificates that one address presented, leaf first.
 
     `key_type` is `RSA` or `ECDSA` if the client had to insist on that type to get them.
+    `path` describes the client path, unless it is the main one.
     """
 
     address: Text
     certificates: Annotated[tuple[DER, ...], Meta(min_length=1, max_length=8)]
     key_type: Text = ""
+    path: Text = ""
 
 
 class GuestProbeResult(Message, frozen=True, tag="guest-probed"):
-    """Result of `ProbeGuest`: the chains that the target presented, or an error.
+    """Result of `ProbeGuest`: the chains that the target presented, and any error.
 
     `leaf` and `chain_length` describe the first chain, for a broker of an earlier release.
     """

@@ -171,6 +171,23 @@ def test_cert_renew_waits_for_the_new_serial(console: FakeConsole, certmesh: Cer
     assert certmesh("cert", "renew", "--wait", "--json").body["after"] == "ff"
 
 
+@pytest.mark.usefixtures("patient_api_client")
+def test_cert_add_stores_probe_options(
+    console: FakeConsole, paths: Paths, certmesh: Certmesh
+) -> None:
+    console.answer("GET", "/v1/certificate", build_console_responses()["/v1/certificate"])
+    add = ("cert", "add", "wiki", "--timeout", "1s", "--probe")
+    file = paths.certificates / SERVICES_DIR / "wiki.json"
+    for bad in ("none --probe 443", "none --probe-interval 5m", "443 --probe-interval 1s"):
+        assert certmesh(*add, *bad.split()).status == Exit.USAGE
+    certmesh(*add, "443", "--probe-interval", "5m", "--require-crl-test", "443")
+    config = json.loads(file.read_bytes())
+    assert (config["probe_interval_ms"], config["require_crl_test"]) == (300_000, ["443"])
+    assert config["changed_at"]
+    certmesh(*add, "none")
+    assert json.loads(file.read_bytes())["probes"] == []
+
+
 @pytest.mark.parametrize(("flag", "expected"), [("--crl-reload", True), ("--no-crl-reload", False)])
 @pytest.mark.usefixtures("patient_api_client")
 def test_cert_add_stores_and_requests_its_options(

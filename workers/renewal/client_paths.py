@@ -104,7 +104,7 @@ class ClientPaths:
         probe_all = functools.partial(self._probe_all, serial, sans)
         self._connections = 0
         if deadline_ms:
-            result = self._prober.poll(probe_all, deadline_ms)
+            result = self._prober.poll(probe_all, deadline_ms, back_off=self._budget.is_quiet)
         elif last and self.get_delay_ms():
             return last
         elif last and last.served and self._are_next_paths_unchanged(serial):
@@ -147,9 +147,7 @@ class ClientPaths:
         names = [path.name for path in paths if path.target == self._target]
         unknown = self._find_unknown_names(serial, names)
         self._paths = deque(unknown.items())
-        result = ProbeResult(self._target, serial, serial)
-        if known := [path for path in paths if path.name not in unknown]:
-            result = self._probe_paths(serial, known)
+        result = self._probe_paths(serial, [path for path in paths if path.name not in unknown])
         if not unknown or not result.served:
             return result
         domain = next(iter(unknown)).partition(".")[2]
@@ -180,13 +178,10 @@ class ClientPaths:
         return unknown
 
     def _probe_paths(self, serial: str, paths: Sequence[ClientPath]) -> ProbeResult:
-        main = self._sample(paths[0].target, serial, paths[0].name)
-        if not main.served:
-            return main
-        self._paths.append((paths[0].name, main))
-        remarks = [main.remark]
-        answering, silent = {paths[0].target}, set()
-        for path in paths[1:]:
+        remarks: list[str] = []
+        answering: set[str] = set()
+        silent: set[str] = set()
+        for path in paths:
             if path.target in silent:
                 continue
             probe = self._connect if path.target in answering else self._sample
@@ -194,6 +189,9 @@ class ClientPaths:
             if result.served:
                 answering.add(path.target)
                 self._paths.append((path.name, result))
+                remarks.append(result.remark)
+            elif path.target == self._target and not answering:
+                return result  # the main path
             elif result.served_serial or path.target in answering:
                 return replace(result, target=str(path), rollback_helps=False, is_partial=True)
             else:  # a firewall may admit only other hosts
@@ -203,7 +201,8 @@ class ClientPaths:
             remarks.append(
                 f"{self._target} listens only on loopback, so other hosts cannot connect"
             )
-        return replace(main, remark="; ".join(filter(None, remarks)))
+        remark = "; ".join(filter(None, dict.fromkeys(remarks)))
+        return ProbeResult(self._target, serial, serial, remark=remark)
 
     def _sample(self, target: str, serial: str, name: str) -> ProbeResult:
         """Probe one path, and repeatedly if several sockets could answer."""

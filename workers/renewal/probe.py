@@ -97,15 +97,21 @@ class TLSPortProber:
         """Return until when ports may take to switch after a reload that has just finished."""
         return Millis(boottime_ms() + self._wait_ms)
 
-    def poll(self, probe: Callable[[], ProbeResult], deadline_ms: Millis) -> ProbeResult:
+    def poll(
+        self, probe: Callable[[], ProbeResult], deadline_ms: Millis, *, back_off: bool = False
+    ) -> ProbeResult:
         """Repeat a probe until it succeeds or time runs out."""
+        pauses = 1
         while True:
             result = probe()
             if result.served or boottime_ms() + RETRY_DELAY_MS > deadline_ms:
                 return result
-            if self._waiter.stopping():
-                raise WorkerShuttingDownError
-            self._waiter.wait(RETRY_DELAY_MS)
+            for _ in range(min(pauses, (deadline_ms - boottime_ms()) // RETRY_DELAY_MS)):
+                if self._waiter.stopping():
+                    raise WorkerShuttingDownError
+                self._waiter.wait(RETRY_DELAY_MS)
+            if back_off and result.served_serial:
+                pauses *= 3
 
     def probe_target(self, target: str, serial: str, name: str) -> ProbeResult:
         if not isinstance(threading.current_thread(), _ProbeThread):

@@ -5,6 +5,7 @@ The tests simulate the validator, the worker that connects to the devices.
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -15,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from broker.certfiles.chain_check import NO_INTERMEDIATE
 from broker.clock import wall_clock_s
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
+from broker.host import tls_probe
 from broker.ledger.superseded_rows import find_superseded_rows
 from broker.pki.csr import parse_csr
 from broker.pki.profile import GuestProfile
@@ -60,6 +62,7 @@ from tests.support.mesh.notification_helpers import (
     run_notification_checks,
 )
 from tests.support.mesh.rollover_mesh import RolloverMesh
+from workers.validator import guest_probe
 
 NAME = "tv.home.arpa"
 TARGET, OTHER = f"tcp://{NAME}:443", "tcp://10.0.0.5:8443"
@@ -427,3 +430,34 @@ def test_old_ca_is_not_retired_while_a_guest_still_serves_its_old_certificate(ho
         assert tv.check() == "served"
         assert "no cross-certificate" in tv.show().probes[0].detail
         mesh.run(120_000, until=lambda: mesh.status().phase == "none")
+
+
+@pytest.mark.parametrize(
+    ("wrong", "own_target"), [("wiki.home.arpa", "wiki.home.arpa:8443"), ("", "10.0.0.5:8443")]
+)
+def test_every_name_and_address_without_its_own_target_is_probed(
+    lone, monkeypatch, wrong, own_target
+):
+    tv = Device(lone)
+    primary, names = lone.primary(), ("nas.home.arpa", "wiki.home.arpa", "10.0.0.5")
+    request = IssueGuestCertificate("nas", make_csr("nas"), names, None, 0, "csr", "a")
+    issued = primary.ask(Service.CONSOLE, request, GuestCertificateIssued).issued
+    resolver = SimpleNamespace(addresses=lambda _: ["10.0.0.5"])
+
+    def fetch(target, name, *_):
+        is_wrong = (name, target.port) == (wrong, 443)
+        return tv.serving if is_wrong else issued.leaf, issued.issuing
+
+    def add_and_check(target):
+        primary.ask(Service.CONSOLE, ChangeGuestProbes("nas", (target,), (), "ann"), GuestView)
+        primary.ask(Service.CONSOLE, CheckGuestProbes("nas"), GuestView)
+        worker = primary.broker.register_worker(Service.VALIDATOR)
+        while lease := primary.broker.send(worker, LeaseWork(), LeaseWorkReply).lease:
+            result = guest_probe.fetch_served_certificate(resolver, None, lease.item)
+            primary.broker.send(worker, CompleteWork(lease.lease_id, result), Ack)
+        return primary.ask(Service.CONSOLE, GetGuest("nas"), GuestView).guest.served
+
+    monkeypatch.setattr(tls_probe, "fetch_certificate_chain", fetch)
+    monkeypatch.setattr(guest_probe, "fetch_certificate_chain", fetch)
+    assert add_and_check("443") == "foreign"
+    assert add_and_check(own_target) == "served"

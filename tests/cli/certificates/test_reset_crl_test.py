@@ -22,3 +22,19 @@ def test_only_a_probed_site_can_be_reset(site):
     refusal = pytest.raises(click.UsageError, match=r"choose from 443, .*wiki\.lan:443")
     with refusal if site in UNKNOWN else nullcontext():
         require_known_sites(config, previous, SimpleNamespace(names=("wiki.lan", "*.apps.lan")))
+
+
+@pytest.mark.parametrize(
+    ("required", "reset"), [("8443", ()), ("443", ("443",)), ("443", ("new.lan:443",))]
+)
+def test_required_site_must_be_probed_now_and_not_be_reset(required, reset):
+    previous = ServiceCertificateConfig("web", probes=("tcp://127.0.0.1:8443",))
+    config = ServiceCertificateConfig(
+        "web",
+        names=("new.lan",),
+        probes=("tcp://127.0.0.1:443",),
+        reset_crl_test=reset,
+        require_crl_test=(required,),
+    )
+    with pytest.raises(click.UsageError, match="--require-crl-test"):
+        require_known_sites(config, previous, None)

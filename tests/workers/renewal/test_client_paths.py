@@ -137,3 +137,38 @@ def test_target_with_a_covered_name_is_asked_only_for_that_name():
     name = "git.apps.home.internal"
     assert list_server_names(f"tcp://{name}:443", NAMES) == [name]
     assert list_server_names(LOCAL, ("192.0.2.7",)) == [""]
+
+
+def test_address_in_the_certificate_is_probed_without_sni(server, monkeypatch):
+    monkeypatch.setattr(client_paths.addresses, "is_local_address", lambda one: one != "10.0.0.1")
+    server.harness.names = (NAMES[0], "10.0.0.1", "10.0.0.7")
+    server.is_wrong = lambda _, name: not name
+    server.harness.add(probes=(LOCAL,), probe_wait_ms=0)
+    assert server.check() == ["stale"]
+    assert "tcp://10.0.0.7:443" in server.harness.report.detail
+
+
+@pytest.mark.parametrize(
+    ("port", "interval_ms", "hourly"), [(993, 0, 4), (465, 120_000, 30), (443, 1_200_000, 3)]
+)
+def test_rarely_probed_port_is_seen_to_stop_and_start_at_once(server, port, interval_ms, hourly):
+    target = f"tcp://127.0.0.1:{port}"
+    server.harness.add(probes=(target,), probe_wait_ms=0, probe_interval_ms=interval_ms)
+    server.connections = 0
+    assert server.check(91) == ["served"] * 91
+    assert server.connections == hourly
+    server.bound, server.outage = [], client_paths.REFUSED
+    server.check()
+    server.check(every_s=15)
+    assert server.harness.report.is_down
+    server.bound, server.outage = [ip_address(0)], ""
+    assert server.check() == ["served"]
+
+
+def test_probes_of_a_faulty_mail_port_back_off_to_its_budget(server):
+    server.is_wrong = lambda _, name: name == NAMES[1]
+    server.harness.add(probes=("tcp://127.0.0.1:995",), probe_wait_ms=0)
+    server.check(180, 60)
+    server.connections = 0
+    assert server.check(90) == ["stale"] * 90
+    assert 0 < server.connections <= 4

@@ -1,4 +1,4 @@
-"""Decide whether new CA and CRL files are worth a reload. No I/O.
+"""Decide whether new CA and CRL files are worth a reload.
 
 The CA signs a new CRL after many changes that revoke nothing. A service gets each one as a file,
 but reloads only if it would otherwise accept or refuse the wrong clients.
@@ -15,6 +15,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.deploy.service import ServiceCertificateConfig
 from broker.settings.hooks import get_default_hook_events
 from broker.units import DAY_S
+from workers.renewal.services import crl_readers
 
 EXPIRY_MARGIN_S = 3 * DAY_S
 _PEM_FOOTER = b"-----END X509 CRL-----"
@@ -60,7 +61,11 @@ def needs_reload(
         return True
     if config.restart and not config.crl_reload:
         return now >= loaded.expires_at - EXPIRY_MARGIN_S
-    return loaded.revocations != current.revocations or now >= loaded.refresh_at
+    if now >= loaded.refresh_at:
+        return True
+    is_requested = config.crl_reload or not loaded.revocations  # by the operator or a site test
+    has_changed = loaded.revocations != current.revocations
+    return has_changed and (is_requested or crl_readers.may_read_crl(config))
 
 
 @functools.lru_cache(maxsize=1)

@@ -17,9 +17,10 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
-from broker.cli.probe_option import probe_option
+from broker.cli.probe_option import NO_PROBE, probe_option
 from broker.cli.service import hook_problems, polkit
 from broker.cli.user_files import expand_user_path
+from broker.clock import wall_clock_s
 from broker.deploy.containers import Container
 from broker.deploy.files import KEYSTORE, TRUSTSTORE
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
@@ -33,6 +34,7 @@ from broker.wire.hostname import normalize_dns_name
 from broker.wire.problems import ProblemCode
 
 WAIT_MS_MAX = 300_000
+INTERVAL_MS_MIN, INTERVAL_MS_MAX = 40_000, 86_400_000
 UNITS_MAX = 8
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
 _RELOADS = ("command", "root_command", "unit", "container")
@@ -41,6 +43,7 @@ _REQUIRED_WITH = (
     ("group_readable", "--group-readable", ("place",), "--to DIR"),
     ("pkcs12", "--pkcs12", ("place",), "--to DIR"),
     ("probe_wait", "--probe-wait", ("probes",), "--probe TARGET"),
+    ("probe_interval", "--probe-interval", ("probes",), "--probe TARGET"),
     ("hook_timeout", "--hook-timeout", _RELOADS, "--reload UNIT, --container NAME or a COMMAND"),
     ("crl_reload", "--crl-reload", _RELOADS, "--reload UNIT, --container NAME or a COMMAND"),
 )
@@ -116,6 +119,12 @@ _REQUIRED_WITH = (
     "reload, but not for a restart).",
 )
 @click.option(
+    "--require-crl-test",
+    multiple=True,
+    metavar="[NAME:]PORT",
+    help="Report a fault unless this site refuses revoked clients. Repeatable.",
+)
+@click.option(
     "--reset-crl-test",
     multiple=True,
     metavar="[NAME:]PORT",
@@ -129,7 +138,16 @@ _REQUIRED_WITH = (
     is_flag=True,
     help="Use the first DNS name as the common name, for devices that check nothing else.",
 )
-@probe_option("Keep checking that this port serves the certificate. Repeatable.", is_service=True)
+@probe_option(
+    "Keep checking that this port serves the certificate, or with none, no port. Repeatable.",
+    is_service=True,
+)
+@click.option(
+    "--probe-interval",
+    type=DURATION,
+    help="Time between routine probes (default: 40s, 10m for a device, or 15m for mail, "
+    "databases and MQTT; at most 1d).",
+)
 @click.option(
     "--probe-wait",
     type=DURATION,
@@ -169,6 +187,7 @@ def add(
     service_changes.require_known_sites(config, previous, before)
     service_changes.confirm_omissions(ctx, config, previous if previous and before else config)
     config, steps = destination.plan(ctx, config, previous)
+    config = replace(config, changed_at=wall_clock_s())
     if config.place:
         host_dir = ctx.paths.certificates / service.host
         destination.require_no_unrelated_files_overwritten(
@@ -241,9 +260,15 @@ def _complete_options(
     """Add what follows from --for, --container and --run-as. Return the container, if any."""
     _combine_unit_options(options)
     options["root_command"] = ()
+    has_no_probe = options["probes"] == NO_PROBE
+    if has_no_probe:
+        options["probes"] = ()
+    probe_wait = options["probe_wait"]
     container = service_container.fill_in(options, preset) if options["container"] else None
     if preset:
         presets.load()[preset].fill_in(options)
+    if has_no_probe:
+        options.update(probes=(), probe_wait=probe_wait)
     _choose_who_runs_command(ctx, options)
     return container
 
@@ -295,10 +320,15 @@ def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
             if not 0 < duration.ms <= WAIT_MS_MAX:
                 raise click.UsageError(f"--{name.replace('_', '-')} must be between 1ms and 5m")
             options[f"{name}_ms"] = duration.ms
+    if (interval := options.pop("probe_interval")) is not None:
+        if not INTERVAL_MS_MIN <= interval.ms <= INTERVAL_MS_MAX:
+            raise click.UsageError("--probe-interval must be between 40s and 1d")
+        options["probe_interval_ms"] = interval.ms
     if options["place"]:
         options["place"] = os.path.abspath(expand_user_path(options["place"]))  # noqa: PTH100 (do not resolve symlinks)
     options["names"] = tuple(map(_normalize_name, options["names"]))
-    options["reset_crl_test"] = tuple(map(str.lower, options["reset_crl_test"]))
+    for name in ("reset_crl_test", "require_crl_test"):
+        options[name] = tuple(dict.fromkeys(map(str.lower, options[name])))
     if any(len(word) > TEXT_LENGTH_MAX for word in options["command"] + options["root_command"]):
         raise click.UsageError(
             f"an argument of COMMAND has more than {TEXT_LENGTH_MAX} characters; put it in a script"

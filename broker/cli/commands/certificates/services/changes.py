@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Sequence
+from itertools import product
 from pathlib import Path
 
 import click
@@ -14,6 +15,7 @@ from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
 from broker.settings.probe_target import list_server_names, parse_tls_probe_target
 from broker.wire.problems import ProblemCode
+from broker.wire.replacement import REQUIRED_SITES_MAX
 
 
 def require_still_deployed(
@@ -44,22 +46,37 @@ def require_known_sites(
     previous: ServiceCertificateConfig | None,
     leaf: LeafSummary | None,
 ) -> None:
-    """Raise a usage error if --reset-crl-test names a site that is not probed."""
-    if not config.reset_crl_test:
-        return
+    """Raise a usage error if an option of the CRL test names a site that it cannot apply to."""
     names = (*config.names, *(leaf.names if leaf else ()))
-    sites: set[str] = set()
-    for target in (*config.probes, *(previous.probes if previous else ())):
-        port = parse_tls_probe_target(target).port
-        sites |= {
-            str(port),
-            *(f"{name}:{port}" for name in list_server_names(target, names) if name),
-        }
-    if unknown := set(config.reset_crl_test) - sites:
-        advice = f"choose from {', '.join(sorted(sites))}" if sites else "it has no --probe"
+    if len(config.require_crl_test) > REQUIRED_SITES_MAX:
         raise click.UsageError(
-            f"--reset-crl-test: {config.label} has no site {min(unknown)!r}; {advice}"
+            f"--require-crl-test takes at most {REQUIRED_SITES_MAX} sites; name a whole port"
         )
+    for required, reset in product(config.require_crl_test, config.reset_crl_test):
+        if required == reset or required.endswith(f":{reset}") or reset.endswith(f":{required}"):
+            raise click.UsageError(
+                f"--require-crl-test {required} contradicts --reset-crl-test {reset}; omit one"
+            )
+    current = _list_sites(config.probes, names)
+    former = _list_sites(previous.probes if previous else (), names)
+    for option, given, sites in (
+        ("--require-crl-test", config.require_crl_test, current),
+        ("--reset-crl-test", config.reset_crl_test, current | former),
+    ):
+        if unknown := set(given) - sites:
+            advice = f"choose from {', '.join(sorted(sites))}" if sites else "it has no --probe"
+            raise click.UsageError(
+                f"{option}: {config.label} has no site {min(unknown)!r}; {advice}"
+            )
+
+
+def _list_sites(targets: Sequence[str], names: Sequence[str]) -> set[str]:
+    sites = set()
+    for target in targets:
+        port = parse_tls_probe_target(target).port
+        sites.add(str(port))
+        sites.update(f"{name}:{port}" for name in list_server_names(target, names) if name)
+    return sites
 
 
 def confirm_omissions(
@@ -72,9 +89,11 @@ def confirm_omissions(
         if previous.probes:
             defaults = replace(defaults, probe_wait_ms=RESTART_WAIT.ms)
     old, new, default = (_format_options(each, ()) for each in (previous, config, defaults))
-    given = _list_given_options() | {"--name"}
+    given = _list_given_options() | {"--name", "--require-crl-test"}  # these two persist
     if given & {"--reload", "--restart"}:  # one replaces the other
         given |= {"--reload", "--restart"}
+    if "--probe" in given and not config.probes:
+        given |= {"--probe-wait", "--probe-interval"}
     lost = [
         f"{key} {old[key]}"
         for key in old
@@ -103,7 +122,9 @@ def keep_probes(
     """Go on probing a service whose deployment ends, so that its stale certificate is noticed."""
     if previous is None or config.probes or config.place or config.has_reload or not previous.place:
         return config
-    return replace(config, probes=previous.probes)
+    if "--probe" in _list_given_options():  # as `none`
+        return config
+    return replace(config, probes=previous.probes, probe_interval_ms=previous.probe_interval_ms)
 
 
 def list_changes(
@@ -123,6 +144,7 @@ def list_changes(
 
 def _format_options(config: ServiceCertificateConfig, names: Sequence[str]) -> dict[str, str]:
     units, flag = ", ".join(config.destination.units), {True: "on", False: "off", None: "default"}
+    interval_ms = config.probe_interval_ms
     return {
         "--name": ", ".join(names),
         "--to": config.place,
@@ -136,6 +158,8 @@ def _format_options(config: ServiceCertificateConfig, names: Sequence[str]) -> d
         "--dns-common-name": flag[config.dns_common_name],
         "--probe": ", ".join(config.probes),
         "--probe-wait": f"{config.probe_wait_ms / 1000:g}s",
+        "--probe-interval": f"{interval_ms / 1000:g}s" if interval_ms else "default",
+        "--require-crl-test": ", ".join(config.require_crl_test),
         "--hook-timeout": f"{config.hook_timeout_ms / 1000:g}s",
         "--run-as": "root" if config.root_command and not config.container else config.run_as,
         "--container": config.container and f"{Path(config.engine).name}:{config.container}",

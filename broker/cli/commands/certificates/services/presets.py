@@ -114,7 +114,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ) -> Instructions:
         """Return a sample if it cannot disturb this server, and otherwise only the settings."""
         dns_names = [n for n in names if is_dns_name(n.removeprefix("*."))] or [config.label]
-        port = parse_tls_probe_target(config.probes[0]).port
+        port = parse_tls_probe_target(config.probes[0] if config.probes else self.probe).port
         endpoints = server_config.list_nginx_endpoints(Path(self.config_file), port)
         values = {
             "label": config.label,

@@ -1,0 +1,33 @@
+"""All users of a port stay within its budget together, and none starves."""
+
+from broker.deploy.service import ServiceCertificateConfig
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from workers.renewal.port_budget import Share
+
+
+def count_daily_connections(costs: dict[Share, int]) -> list[int]:
+    counts = dict.fromkeys(costs, 0)
+    with install_fake_clock() as clock:
+        for _ in range(24 * 90):
+            clock.advance(40_000)
+            for share, connections in costs.items():
+                if not share.get_delay_ms():
+                    share.charge(connections)
+                    counts[share] += connections
+    return list(counts.values())
+
+
+def test_users_of_a_mail_port_share_four_connections_an_hour():
+    counts = count_daily_connections({Share(f"smtp://127.0.0.{n}:2525"): n for n in (1, 2, 3)})
+    assert min(counts) >= 30
+    assert sum(counts) <= 4 * 24 + 6  # the first turns do not wait
+
+
+def test_ten_services_on_a_web_port_never_wait():
+    shares = {Share("tcp://127.0.0.1:4443"): 2 for _ in range(10)}
+    assert count_daily_connections(shares) == [2 * 24 * 90] * 10
+
+
+def test_mosquitto_is_quiet_on_any_port():
+    share = Share("tcp://127.0.0.1:1884", ServiceCertificateConfig("mqtt", unit="mosquitto"))
+    assert count_daily_connections({share: 1})[0] <= 4 * 24 + 1
