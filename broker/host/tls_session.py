@@ -32,6 +32,8 @@ class Session(NamedTuple):
     """What a server did. `response` holds its first bytes if it `answered`.
 
     `asks_for_certificate` covers only the handshake. Apache can also ask later, for one location.
+    MariaDB asks whether or not it is set up to verify clients, and blocks a host whose certificates
+    it keeps refusing. Its request therefore counts only in a session that has a certificate.
     """
 
     outcome: Literal["answered", "silent", "refused", "unreached"]
@@ -70,6 +72,8 @@ def run(target: TLSProbeTarget, name: str, pair: tuple[Path, Path] | None = None
         else:
             session = Session("answered" if response else "refused", stream.was_asked, response)
         farewell.end_session(stream, target, has_read=True)
+    if target.scheme == "mysql" and pair is None:
+        return session._replace(asks_for_certificate=False)
     return session
 
 

@@ -8,9 +8,16 @@ import pytest
 
 from broker.cli.commands.certificates.services.changes import require_known_sites
 from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.sites import Site
 
 KNOWN = ("443", "8443", "wiki.lan:443", "new.lan:443", "certmesh-probe.apps.lan:8443")
 UNKNOWN = ("444", "wki.lan:443", "wiki.lan", "wiki.lan:444", "*.apps.lan:443", ":443", "")
+
+
+@pytest.mark.parametrize("site", ["gone.lan:443", "443", ":443"])
+def test_recorded_site_can_be_reset_after_its_probe_is_gone(site):
+    config = ServiceCertificateConfig("web", reset_crl_test=(site,))
+    require_known_sites(config, config, None, [Site("gone.lan", 443), Site("", 443)])
 
 
 @pytest.mark.parametrize("site", KNOWN + UNKNOWN)

@@ -24,6 +24,7 @@ from broker.clock import wall_clock_s
 from broker.deploy.containers import Container
 from broker.deploy.files import KEYSTORE, TRUSTSTORE
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
+from broker.deploy.sites import read_sites
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError
 from broker.text import TEXT_LENGTH_MAX
@@ -184,7 +185,7 @@ def add(
     previous, before = service.read_config(), service.read_leaf()
     service_changes.require_still_deployed(config, previous, before, removed)
     config = service_changes.keep_probes(config, previous)
-    service_changes.require_known_sites(config, previous, before)
+    service_changes.require_known_sites(config, previous, before, read_sites(service.path) or ())
     service_changes.confirm_omissions(ctx, config, previous if previous and before else config)
     config, steps = destination.plan(ctx, config, previous)
     config = replace(config, changed_at=wall_clock_s())

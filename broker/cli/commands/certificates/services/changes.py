@@ -13,6 +13,7 @@ from broker.cli.commands.certificates.services.container import RESTART_WAIT
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.sites import Site
 from broker.settings.probe_target import list_server_names, parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 from broker.wire.replacement import REQUIRED_SITES_MAX
@@ -45,6 +46,7 @@ def require_known_sites(
     config: ServiceCertificateConfig,
     previous: ServiceCertificateConfig | None,
     leaf: LeafSummary | None,
+    recorded: Sequence[Site] = (),
 ) -> None:
     """Raise a usage error if an option of the CRL test names a site that it cannot apply to."""
     names = (*config.names, *(leaf.names if leaf else ()))
@@ -59,6 +61,7 @@ def require_known_sites(
             )
     current = _list_sites(config.probes, names)
     former = _list_sites(previous.probes if previous else (), names)
+    former.update(choice for site in recorded for choice in (site.label, str(site.port)))
     for option, given, sites in (
         ("--require-crl-test", config.require_crl_test, current),
         ("--reset-crl-test", config.reset_crl_test, current | former),
