@@ -15,6 +15,9 @@ from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.wire.deployments import Deployment
 from broker.wire.guests import ServiceReleased
+from tests.support.polling import eventually
+from tests.support.ports import reserve_ports
+from tests.support.workers.fake_sites import FakeSites
 from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
 
 WIKI, DOCS = "wiki.home.internal", "docs.home.internal"
@@ -220,6 +223,35 @@ def test_added_name_reloads_once(member, certmesh, home):
     member.names = (WIKI, DOCS)
     assert certmesh(*ADD, "--name", DOCS, "--", *log_events(home)).status == Exit.OK
     assert len(read_events(home)) == 2
+
+
+def test_show_lists_a_site_until_it_is_gone_and_reset(member, certmesh, paths, home, monkeypatch):
+    def show():
+        member.renew_due_and_get_error()
+        sites = certmesh("--json", "cert", "show", "wiki").body["sites"]
+        return [(site["required"], site["result"]) for site in sites]
+
+    monkeypatch.setattr(service_grants, "list_deployed", lambda *_: [])
+    FakeSites(monkeypatch)
+    paths.run.mkdir(parents=True, exist_ok=True)
+    member.publish_crl()
+    port, broken = reserve_ports(1), home / "broken"
+    options = {"probes": (f"tcp://127.0.0.1:{port}",), "probe_wait_ms": 1, "crl_reload": True}
+    options["command"] = log_events(home, f"test ! -e {broken}")
+    member.add(**options)
+    assert show() == [(False, "untested")]
+    member.primary = Mock()
+    member.add(**options)
+    eventually(lambda: show() == [(True, "enforced")])
+    assert f"{WIKI}:{port}" in certmesh("cert", "show", "wiki").out
+
+    broken.touch()
+    member.publish_crl(7)
+    assert show() == [(True, "untested")]
+    certmesh(*ADD, "--probe", "none")
+    assert (show(), member.report.fails_crl_test) == ([(True, "unprobed")], True)
+    assert certmesh(*ADD, *member.report.detail.split()[-2:]).status == Exit.OK
+    assert show() == []
 
 
 def test_show_and_remove_of_a_waiting_service(member, certmesh, monkeypatch):

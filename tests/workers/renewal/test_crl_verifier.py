@@ -77,11 +77,12 @@ class Service:
         )
         return SiteMonitor(self.node.settings, self.node.paths)
 
-    def report(self, monitor):
+    def report(self, monitor, late_ms=0):
         ctx = Mock()
         self.clock.advance(ROUTINE_MS)
         monitor.run(ctx)
         finish_tests()
+        self.clock.advance(late_ms)
         monitor.run(ctx)
         return ctx.ask.call_args and ctx.ask.call_args.args[0]
 
@@ -250,6 +251,7 @@ def test_checked_site_has_one_record_and_one_problem(service, sites):
     sites.default = "checked"
     assert service.report(monitor) == ReportSites(enforcing=(CHECKED,))
     assert service.show() == [(True, "enforced")]
+    assert service.report(monitor, late_ms=HOUR_MS) == ReportSites()
     sites.has_newest_crl = False
     assert service.report(monitor) is None
 

@@ -6,6 +6,7 @@ the runtime directory, because the settings state the requirement and the broker
 
 from msgspec.structs import replace
 
+from broker.clock import wall_clock_s
 from broker.deploy.sites import Site, read_sites
 from broker.runtime.paths import Paths
 from broker.settings.advertised_addresses import split_host_and_port
@@ -19,6 +20,8 @@ from workers.renewal.services.site_scheduler import SiteScheduler
 from workers.shared.loop import WorkerContext
 
 INTERVAL_MS, POLL_MS = 40_000, 1_000
+REPORT_AGE_S_MAX = 60
+"""A pass that has waited longer for the worker, as behind a slow hook, is not reported."""
 
 
 class SiteMonitor:
@@ -36,7 +39,9 @@ class SiteMonitor:
         scheduler = self._scheduler
         if results := scheduler.take_results():
             scheduler.record(results)
-            ctx.ask(self._build_report(set(results)), Ack)
+            since = wall_clock_s() - REPORT_AGE_S_MAX
+            just_tested = {label for label, seen in results.items() if seen.at >= since}
+            ctx.ask(self._build_report(just_tested), Ack)
         if scheduler.is_idle and any(map(scheduler.is_due, scheduler.sites)):
             mesh = ctx.node().mesh
             if mesh is not None and mesh.primary is not None:

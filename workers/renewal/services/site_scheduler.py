@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from typing_extensions import override
 
 from broker.clock import boottime_ms
 from broker.deploy.service import ServiceCertificateConfig
@@ -48,6 +49,7 @@ class _Run(threading.Thread):
         self.results: dict[str, Observation] = {}
         self.canceled = threading.Event()
 
+    @override
     def run(self) -> None:
         from workers.renewal.services import site_probe  # noqa: PLC0415 (saves memory)
 

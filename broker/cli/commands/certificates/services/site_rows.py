@@ -3,6 +3,9 @@
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
+from broker.deploy.service import read_status
 from broker.deploy.sites import DESCRIPTIONS, Site, read_sites
 from broker.display.duration import format_age
 from broker.display.formatting import format_rfc3339
@@ -25,8 +28,12 @@ def list_checked(paths: Paths, settings: Settings) -> list[Site]:
 
 
 def list_for_service(paths: Paths, settings: Settings, directory: Path) -> list[Site]:
+    """Return a service's records. After a failed deployment, it may lack the current CRL."""
+    sites = list(read_sites(directory) or ())
+    if read_status(directory.parent, directory.name).report.state == "failed":
+        sites = [replace(s, result="untested") if s.result == "enforced" else s for s in sites]
     checked = {site.label: site for site in list_checked(paths, settings)}
-    return [checked.get(site.label, site) for site in read_sites(directory) or ()]
+    return [checked.get(site.label, site) for site in sites]
 
 
 def to_json(site: Site, now: int) -> dict[str, Any]:
