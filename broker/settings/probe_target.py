@@ -87,7 +87,8 @@ class ClientPath(NamedTuple):
     name: str
     target: str
 
-    def __str__(self) -> str:
+    @property
+    def label(self) -> str:
         return f"{self.name} at {self.target}" if self.name else self.target
 
 

@@ -61,7 +61,7 @@ class _Listeners(NamedTuple):
     lan_targets: tuple[str, ...] = ()
     is_shared: bool = False
     is_loopback_only: bool = False
-    count: int = 0
+    sockets: int = 0
 
 
 class ClientPaths:
@@ -193,7 +193,7 @@ class ClientPaths:
             elif path.target == self._target and not answering:
                 return result  # the main path
             elif result.served_serial or path.target in answering:
-                return replace(result, target=str(path), rollback_helps=False, is_partial=True)
+                return replace(result, target=path.label, rollback_helps=False, is_partial=True)
             else:  # a firewall may admit only other hosts
                 silent.add(path.target)
                 remarks.append(describe_served_certificate_mismatch(result))
@@ -229,27 +229,24 @@ def list_paths(target: str, sans: Sequence[str]) -> list[ClientPath]:
     return list_client_paths(target, sans, _find_listeners(target).lan_targets)
 
 
-def list_lan_targets(target: str) -> set[str]:
-    """Return a local port at the LAN addresses, and at a global IPv6 address beside them."""
-    return set(_find_listeners(target).lan_targets)
-
-
 def _find_listeners(target: str) -> _Listeners:
     """Find where else a port of this host listens, if the target is the default address."""
     parsed = parse_tls_probe_target(target)
     bound = listeners.list_addresses(parsed.port)
     is_shared = len(set(bound)) < len(bound)
     if parsed.host != LOCAL_HOST or parsed.is_loopback_only:
-        return _Listeners(is_shared=is_shared and parsed.host in map(str, bound), count=len(bound))
+        return _Listeners(
+            is_shared=is_shared and parsed.host in map(str, bound), sockets=len(bound)
+        )
     if all(each.is_loopback for each in bound):
-        return _Listeners((), is_shared, is_loopback_only=bool(bound), count=len(bound))
+        return _Listeners((), is_shared, is_loopback_only=bool(bound), sockets=len(bound))
     wildcards = {each.version for each in bound if each.is_unspecified}
     lan = [
         replace(parsed, host=address).url
         for address in _detect_addresses(boottime_ms() // CHECK_INTERVAL_MS)
         if address in map(str, bound) or wildcards & ({6} if ":" in address else {4, 6})
     ]
-    return _Listeners(tuple(lan[:LAN_ADDRESSES_MAX]), is_shared, count=len(bound))
+    return _Listeners(tuple(lan[:LAN_ADDRESSES_MAX]), is_shared, sockets=len(bound))
 
 
 @functools.lru_cache(maxsize=1)

@@ -66,7 +66,7 @@ def fetch_served_certificate(
     found, unverified = list(chains), []
     for path in _list_other_paths(item, chains[0]):
         if (chain := _fetch(path, deadline_ms, register)) is None:
-            unverified.append(str(path))
+            unverified.append(path.label)
         elif all(one.key_type or one.certificates != chain.certificates for one in found):
             found.append(chain)
     found.sort(key=lambda one: bool(one.key_type))  # if there are too many, these matter least
@@ -106,4 +106,4 @@ def _fetch(
         chain = fetch_certificate_chain(target, path.name, min(TIMEOUT_S, left_s / 2), on_connected)
     except OSError:
         return None
-    return PresentedChain(target.host, chain, path=str(path))
+    return PresentedChain(target.host, chain, path=path.label)
