@@ -166,7 +166,7 @@ image: ## build the container image certmesh:local with Docker, Podman or Builda
 .PHONY: services
 services: ## download nginx, HAProxy, Caddy and other test programs (needs apt)
 	@sh contrib/services.sh
-	@sh contrib/debs.sh docker.io busybox-static
+	@sh contrib/debs.sh docker.io docker-compose busybox-static
 
 .PHONY: networks
 networks: $(DEV) ## run the tutorial in each of several network layouts (needs root)
