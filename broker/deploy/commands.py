@@ -121,6 +121,8 @@ def _run_in_unit(
             f"--property=TimeoutStartSec={timeout_ms}ms",
             f"--property=TimeoutStopSec={STOP_MS}ms",
             f"--property=KillMode={'process' if keep_children else 'control-group'}",
+            # How the engines report a removed container, which is no error for the journal.
+            "--property=SuccessExitStatus=1 125",
             f"--property=ExecStopPost=/bin/sh {directory}/finish",
             *(f"--setenv={key}={value}" for key, value in environment.items()),
             *("--", "/bin/sh", f"{directory}/start"),
