@@ -360,7 +360,7 @@ def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSec
         "failed": f"failed at the {report.step} step" if report.step else "failed",
     }.get(deployments.judge_report(report), "")
     if report.fails_crl_test:
-        failure = "checks client certificates wrongly"
+        failure = "fails the CRL test"
     if failure and report.detail:
         failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:

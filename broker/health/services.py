@@ -134,6 +134,9 @@ def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSec
         return "fixed" if is_removed(node, about) else "obsolete"
     if events := {notice.event for notice in _alert(node, member_id, entry, now)}:
         return "open" if event in events else "obsolete"
+    report = node.deployments.find_report(member_id, label)
+    if entry.state == "installed" and report is not None and report.is_unverified:
+        return "fixed"  # its probe has passed as far as it ever can
     return judge_deployed_state(event, entry.state, is_probed=bool(entry.probes))
 
 

@@ -47,6 +47,7 @@ class DeploymentReport(Body, frozen=True):
     certificate is for a client. `stored` are the newest certificates besides the deployed one.
 
     `changed_at` is when an operator last changed the service, or 0 if that is not known.
+    `is_unverified` means that its ports show no fault, but a wildcard could not be confirmed.
     """
 
     label: ids.Host
@@ -64,6 +65,7 @@ class DeploymentReport(Body, frozen=True):
     is_client: bool = False
     stored: Annotated[tuple[StoredCertificate, ...], Meta(max_length=STORED_MAX)] = ()
     changed_at: ids.Count = 0
+    is_unverified: bool = False
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]

@@ -37,7 +37,7 @@ CONTENTS = {
         "reference/revocation",
         *("reference/states", "reference/http", "reference/rights", "reference/metrics"),
         "reference/python",
-        "reference/keys",
+        *("reference/keys", "reference/deployment", "reference/probes", "reference/sites"),
     ),
     "Contribute": ("development", "architecture", "decisions", "CHANGELOG"),
 }

@@ -733,7 +733,8 @@ def test_changed_service_shows_its_problem_at_once_and_alerts_later(mesh, step) 
     assert len(list_notified_events(atlas)) == 1
 
 
-def test_open_alert_outlasts_a_change_and_ends_only_with_a_passing_probe(mesh) -> None:
+@pytest.mark.parametrize("passed", [{}, {"state": "installed", "is_unverified": True}])
+def test_open_alert_outlasts_a_change_and_ends_only_with_a_passing_probe(mesh, passed) -> None:
     atlas, deployed = mesh["atlas"], replace(issue(mesh), probes=("tcp://127.0.0.1:443",))
     report(mesh, deployed)
     report(mesh, fail(deployed, "probe"))
@@ -743,7 +744,7 @@ def test_open_alert_outlasts_a_change_and_ends_only_with_a_passing_probe(mesh) -
     for pending in (fail(changed, "reload"), replace(changed, state="installed")):
         report(mesh, pending)
         assert list_notified_events(atlas) == alerted
-    report(mesh, changed)
+    report(mesh, replace(changed, **passed))
     assert "renewal.recovered" in str(list_notified_events(atlas))
 
 

@@ -25,7 +25,7 @@ from tests.support.small_mesh import build_console_responses
 from tests.support.workers.tls_server_test_ca import TLSServerTestCA
 
 HOST = "atlas"
-GRANT = "/v1/guests/wiki/grant"
+GRANT = "/v1/guests/wiki"
 
 pytestmark = pytest.mark.usefixtures("patient_api_client")
 
@@ -55,7 +55,7 @@ def run_cli_command(home: Path, *words: str) -> Result:
 def test_cert_add_on_member_has_the_node_request_the_names(
     home: Path, console: FakeConsole, service_certificates_dir: Path
 ) -> None:
-    console.set_error_reply("POST", GRANT, NotPrimaryError("this is a member"))
+    console.set_error_reply("GET", GRANT, NotPrimaryError("this is a member"))
     done = run_cli_command(
         home,
         "cert",
@@ -268,7 +268,7 @@ def test_cert_add_overwrites_an_existing_certificate_only_if_it_is_for_this_serv
     common_name: str,
     is_accepted: bool,
 ) -> None:
-    console.set_error_reply("POST", GRANT, NotPrimaryError("this is a member"))
+    console.set_error_reply("GET", GRANT, NotPrimaryError("this is a member"))
     ca, host_dir = TLSServerTestCA(), paths.certificates / HOST
     for directory in (host_dir / "1", home / "tls"):
         directory.mkdir(parents=True)

@@ -86,7 +86,6 @@ class ServiceHooks(HookSet):
         self._reloader = Reloader(config, directory, waiter)
         self._edits_copies = self._loaded.read().edits_copies
         self._copied_ahead: list[str] = []
-        self.reload_count = 0
         self.on_reload: Callable[[], None] = lambda: None
 
     def begin_cert_add(self) -> None:
@@ -140,7 +139,6 @@ class ServiceHooks(HookSet):
         return True
 
     def _record_reload(self, trust_files: Mapping[str, bytes]) -> None:
-        self.reload_count += 1
         self.on_reload()
         self._loaded.update(
             trust=trust_changes.summarize(trust_files), crl_digest=_digest_crl(trust_files)

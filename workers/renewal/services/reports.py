@@ -56,6 +56,7 @@ def build(
             state=record.state,
             serial=record.in_use,
             not_after=record.in_use_until,
+            is_unverified=record.is_unverified,
         )
     if lacks_crl:
         report = replace(report, state="failed")

@@ -17,7 +17,8 @@ from broker.deploy.sites import FAILURES, Result
 from broker.errors import NotAMemberError
 from broker.host import tls_probe, tls_session
 from broker.runtime.paths import Paths
-from broker.settings.probe_target import is_ip_address, parse_tls_probe_target
+from broker.settings.probe_target import parse_tls_probe_target
+from broker.wire.hostname import is_ip_address
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
