@@ -44,7 +44,7 @@ def end_session(stream: Stream, target: TLSProbeTarget, *, has_read: bool = Fals
 
 
 def _finish_mysql_handshake(stream: Stream) -> None:
-    """An abandoned handshake counts toward `max_connect_errors`, but a refused login does not."""
+    """An abandoned handshake counts toward max_connect_errors, but a refused login does not."""
 
     def exchange(sequence: int, payload: bytes) -> bytes:
         stream.sendall(len(payload).to_bytes(3, "little") + bytes([sequence]) + payload)

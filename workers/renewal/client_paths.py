@@ -41,8 +41,8 @@ from broker.units import Millis
 from workers.renewal import port_budget
 from workers.renewal.logic import ProbeResult, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
-from workers.renewal.probe_policy import CHECK_INTERVAL_MS
 
+ADDRESSES_LIFETIME_MS = 40_000
 CHECKS_PER_CYCLE = 6
 """This many checks take every path once."""
 SHARED_PORT_SAMPLES = 20
@@ -243,7 +243,7 @@ def _find_listeners(target: str) -> _Listeners:
     wildcards = {each.version for each in bound if each.is_unspecified}
     lan = [
         replace(parsed, host=address).url
-        for address in _detect_addresses(boottime_ms() // CHECK_INTERVAL_MS)
+        for address in _detect_addresses(boottime_ms() // ADDRESSES_LIFETIME_MS)
         if address in map(str, bound) or wildcards & ({6} if ":" in address else {4, 6})
     ]
     return _Listeners(tuple(lan[:LAN_ADDRESSES_MAX]), is_shared, sockets=len(bound))

@@ -7,9 +7,8 @@ import msgspec
 
 from broker.clock import boottime_ms, wall_clock_s
 from broker.deploy.messages import Activity
-from workers.renewal import probe_policy
 from workers.renewal.client_paths import ClientPaths
-from workers.renewal.deployment import machine
+from workers.renewal.deployment import machine, probe_policy
 from workers.renewal.deployment.records import Observation, Rules, State
 from workers.renewal.hookset import HookSet
 from workers.renewal.logic import ProbeResult

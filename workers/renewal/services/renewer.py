@@ -23,8 +23,8 @@ from broker.wire.deployments import (
 from broker.wire.enrollment import IssuedCertificateChain
 from workers.renewal import logic
 from workers.renewal.deployment import machine
+from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
 from workers.renewal.deployment.records import Health, State
-from workers.renewal.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services import helper_client, reports, setup
 from workers.renewal.services.context import NodeContext
