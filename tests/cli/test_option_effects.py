@@ -27,6 +27,7 @@ from broker.cli.node import timer
 from broker.cli.node.supervisor import Supervisor
 from broker.demo import command as demo_command
 from broker.demo.context import DemoOptions
+from broker.errors import NotFoundError
 from broker.host.service_files import SERVICES_DIR
 from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.runtime.exit_codes import Exit
@@ -194,6 +195,8 @@ def test_cert_add_stores_and_requests_its_options(
     console: FakeConsole, paths: Paths, certmesh: Certmesh, flag: str, *, expected: bool
 ) -> None:
     console.answer("GET", "/v1/certificate", build_console_responses()["/v1/certificate"])
+    for label in ("wiki", "wiki%40atlas"):
+        console.set_error_reply("GET", f"/v1/guests/{label}", NotFoundError("no such service"))
     console.answer("POST", "/v1/guests/wiki/grant", PRINTER_VIEW)
     options = ("--name", "wiki.home.arpa", "--use", "client", "--key", "p384", "--timeout", "1s")
     certmesh("cert", "add", "wiki", *options, flag, "--", "true")
