@@ -21,6 +21,7 @@ PATH_VALUES = {
 """These values match no existing object, so an authorized request changes nothing."""
 
 BODIES: dict[str, Any] = {
+    "POST /v1/ca/root-key/passphrase": {"kit": "not the kit", "erase": True},
     "POST /v1/ca/slots": {"slot_kind": "credential", "passphrase": "not the passphrase"},
     "POST /v1/ca/unlock-code": {"code": "123456"},
     "POST /v1/enrollment/totp/confirm": {"code": "123456"},
