@@ -28,9 +28,9 @@ from workers.renewal.deployment.records import Health, State
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services import helper_client, reports, setup
 from workers.renewal.services.context import NodeContext
-from workers.renewal.services.crl_verifier import CRLVerifier
 from workers.renewal.services.hooks import ServiceHooks, list_units
 from workers.renewal.services.issuance import REFUSALS, Issuance, IssueCertificate
+from workers.renewal.services.site_tracker import SiteTracker
 from workers.renewal.services.task import Task
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.versions import LiveCertificate
@@ -87,7 +87,7 @@ class ServiceRenewer:
         self._hooks = ServiceHooks(
             node.paths, node.settings, node.waiter, node.meter, config, node.reloads
         )
-        self._crl_verifier = CRLVerifier(node, config, self._hooks)
+        self._sites = SiteTracker(node, config, self._hooks)
         self.units = list_units(config)
         self._deployer = setup.build_deployer(node, directory, label, config, self._hooks)
         self._state = State()
@@ -147,7 +147,7 @@ class ServiceRenewer:
         self._wake_tasks(trust_stats, fraction)
         now_ms = boottime_ms()
         due_ms = min(self._renewal.due_ms, self._trust.due_ms, self._check.due_ms)
-        if now_ms < due_ms and not self._crl_verifier.has_result:
+        if now_ms < due_ms and not self._sites.has_result:
             return False
         if not self._is_configured():
             return False  # removed while another service was being handled
@@ -162,7 +162,7 @@ class ServiceRenewer:
             self._deliver_trust_files()
         record = self._deployer.describe_state()
         with contextlib.suppress(errors.MeshError, OSError):  # the other tasks report these
-            if not self._trust.error and self._crl_verifier.advance(
+            if not self._trust.error and self._sites.advance(
                 self._deployer.store,
                 is_served=record is not None and record.state == "served",
             ):
@@ -268,7 +268,7 @@ class ServiceRenewer:
         deployer = self._deployer
         if request is _Request.ADD:
             self._hooks.begin_cert_add()
-            self._crl_verifier.begin_cert_add()
+            self._sites.begin_cert_add()
         deployer.repair_live_certificate(self._node.roots)
         if request is _Request.NONE:
             deployer.resume_interrupted_deployment()
@@ -355,11 +355,11 @@ class ServiceRenewer:
         """Save the status if it has changed, and return whether the report has."""
         self._state = self._deployer.state_file.read()
         is_probing = self._state.progress.phase == "waiting"
-        is_probing |= self._crl_verifier.is_testing_reload and not self._trust.error
+        is_probing |= self._sites.is_testing_reload and not self._trust.error
         with contextlib.suppress(OSError):
             if self._trust.error and not self._hooks.find_pending_ca_or_crl_change_event():
                 self._trust.error = ""  # a deployment has delivered them since
-        is_urgent = self._crl_verifier.is_testing_reload and not self._trust.error
+        is_urgent = self._sites.is_testing_reload and not self._trust.error
         if self._check.due_ms <= self.handled_ms or is_urgent:
             interval_ms = 0 if is_urgent else CHECK_INTERVAL_MS
             self._check.due_ms = get_next_check_ms(self.handled_ms, interval_ms)
@@ -406,7 +406,7 @@ class ServiceRenewer:
                 )
             yield reports.Fault("waiting" if is_down else record.state, step, detail, is_down)
         hooks = self._hooks
-        crl_fault = reports.Fault("failed", "reload", self._crl_verifier.fault, fails_crl_test=True)
+        crl_fault = reports.Fault("failed", "reload", self._sites.fault, fails_crl_test=True)
         if record is None and crl_fault.text:
             yield crl_fault  # this matters more than the missing certificate
         if record is None and hooks.has_had_trust_files() and not self._can_deliver_trust_files():

@@ -1,4 +1,4 @@
-"""Test that the sites of a service refuse revoked clients.
+"""Track a service's sites, and the changes after which they need another CRL test.
 
 A reload can report success and change nothing, as in nginx when another site's port is busy. The
 sites are therefore tested after each reload, and whenever the service starts or stops being served.
@@ -19,7 +19,7 @@ from workers.shared.certificates.store import CertificateStore
 ROUTINE_MS = 100_000
 
 
-class CRLVerifier:
+class SiteTracker:
     """Tells the scheduler which sites a service has, and what has happened to them."""
 
     def __init__(

@@ -17,8 +17,8 @@ from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.fake_sites import FakeSites
 from workers.renewal import client_paths
 from workers.renewal.services import crl_check, site_probe, site_scheduler
-from workers.renewal.services.crl_verifier import ROUTINE_MS, CRLVerifier
 from workers.renewal.services.site_monitor import SiteMonitor
+from workers.renewal.services.site_tracker import ROUTINE_MS, SiteTracker
 
 PORT, LAN, CHECKED = "tcp://127.0.0.1:8443", "tcp://127.0.0.3:8443", "tcp://a.lan:8443"
 HOUR_MS = 3_600_000
@@ -44,15 +44,15 @@ class Service:
     def start(self, names=("a.lan",), probes=(PORT,), **options):
         self.store.load_live_certificate().sans = names
         config = ServiceCertificateConfig("web", probes=probes, **options)
-        self.verifier = CRLVerifier(self.node, config, self.hooks)
+        self.tracker = SiteTracker(self.node, config, self.hooks)
 
     def add(self, **options):
         self.start(**options)
-        self.verifier.begin_cert_add()
+        self.tracker.begin_cert_add()
         return self.run()
 
     def step(self):
-        needs_reload = self.verifier.advance(self.store, is_served=self.is_served)
+        needs_reload = self.tracker.advance(self.store, is_served=self.is_served)
         finish_tests()
         return needs_reload
 
@@ -61,7 +61,7 @@ class Service:
         self.clock.advance(after_ms)
         self.step()
         self.step()
-        return self.verifier.fault
+        return self.tracker.fault
 
     def show(self):
         sites = site_rows.list_for_service(self.node.paths, self.node.settings, self.directory)
@@ -188,9 +188,9 @@ def test_result_from_before_a_reload_does_not_count(service, sites):
     service.hooks.on_reload()
     service.step()
     assert service.show() == [(True, "untested")]
-    assert service.verifier.is_testing_reload
+    assert service.tracker.is_testing_reload
     assert service.run()
-    assert not service.verifier.is_testing_reload
+    assert not service.tracker.is_testing_reload
 
 
 def test_pass_expires_and_no_command_waits_while_the_ca_is_away(service):
@@ -199,7 +199,7 @@ def test_pass_expires_and_no_command_waits_while_the_ca_is_away(service):
     assert not service.run(HOUR_MS)
     assert service.show() == [(True, "overdue")]
     service.add()
-    assert not service.verifier.is_testing_reload
+    assert not service.tracker.is_testing_reload
 
 
 def test_site_need_not_have_a_crl_that_the_node_lacks(service, sites):
