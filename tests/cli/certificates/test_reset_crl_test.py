@@ -45,3 +45,15 @@ def test_required_site_must_be_probed_now_and_not_be_reset(required, reset):
     )
     with pytest.raises(click.UsageError, match="--require-crl-test"):
         require_known_sites(config, previous, None)
+
+
+def test_site_that_is_gone_can_be_reset_while_its_port_is_required():
+    config = ServiceCertificateConfig(
+        "web",
+        names=("new.lan",),
+        probes=("tcp://127.0.0.1:443",),
+        reset_crl_test=("gone.lan:443",),
+        require_crl_test=("443",),
+    )
+    require_known_sites(config, config, None, [Site("gone.lan", 443)])
+    require_known_sites(config, config, SimpleNamespace(names=("gone.lan",)), (), ("gone.lan",))

@@ -185,7 +185,9 @@ def add(
     previous, before = service.read_config(), service.read_leaf()
     service_changes.require_still_deployed(config, previous, before, removed)
     config = service_changes.keep_probes(config, previous)
-    service_changes.require_known_sites(config, previous, before, read_sites(service.path) or ())
+    service_changes.require_known_sites(
+        config, previous, before, read_sites(service.path) or (), removed
+    )
     service_changes.confirm_omissions(ctx, config, previous if previous and before else config)
     config, steps = destination.plan(ctx, config, previous)
     config = replace(config, changed_at=wall_clock_s())

@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Sequence
-from itertools import product
 from pathlib import Path
 
 import click
@@ -14,7 +13,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
 from broker.deploy.service import ServiceCertificateConfig
 from broker.deploy.sites import Site
-from broker.settings.probe_target import list_server_names, parse_tls_probe_target
+from broker.settings.probe_target import list_client_paths, parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 from broker.wire.replacement import REQUIRED_SITES_MAX
 
@@ -47,6 +46,7 @@ def require_known_sites(
     previous: ServiceCertificateConfig | None,
     leaf: LeafSummary | None,
     recorded: Sequence[Site] = (),
+    removed: Sequence[str] = (),
 ) -> None:
     """Raise a usage error if an option of the CRL test names a site that it cannot apply to."""
     names = (*config.names, *(leaf.names if leaf else ()))
@@ -54,14 +54,14 @@ def require_known_sites(
         raise click.UsageError(
             f"--require-crl-test takes at most {REQUIRED_SITES_MAX} sites; name a whole port"
         )
-    for required, reset in product(config.require_crl_test, config.reset_crl_test):
-        if required == reset or required.endswith(f":{reset}") or reset.endswith(f":{required}"):
+    for site in _list_sites(config.probes, [name for name in names if name not in removed]):
+        if site.is_among(config.require_crl_test) and site.is_among(config.reset_crl_test):
             raise click.UsageError(
-                f"--require-crl-test {required} contradicts --reset-crl-test {reset}; omit one"
+                f"--require-crl-test and --reset-crl-test both apply to {site.label}; omit one, or "
+                "give each site as NAME:PORT"
             )
-    current = _list_sites(config.probes, names)
-    former = _list_sites(previous.probes if previous else (), names)
-    former.update(choice for site in recorded for choice in (site.label, str(site.port)))
+    current = _list_choices(_list_sites(config.probes, names))
+    former = _list_choices([*_list_sites(previous.probes if previous else (), names), *recorded])
     for option, given, sites in (
         ("--require-crl-test", config.require_crl_test, current),
         ("--reset-crl-test", config.reset_crl_test, current | former),
@@ -73,13 +73,16 @@ def require_known_sites(
             )
 
 
-def _list_sites(targets: Sequence[str], names: Sequence[str]) -> set[str]:
-    sites = set()
-    for target in targets:
-        port = parse_tls_probe_target(target).port
-        sites.add(str(port))
-        sites.update(f"{name}:{port}" for name in list_server_names(target, names) if name)
-    return sites
+def _list_sites(targets: Sequence[str], names: Sequence[str]) -> list[Site]:
+    return [
+        Site(path.name, parse_tls_probe_target(target).port)
+        for target in targets
+        for path in list_client_paths(target, names)
+    ]
+
+
+def _list_choices(sites: Sequence[Site]) -> set[str]:
+    return {choice for site in sites for choice in (site.label, str(site.port))}
 
 
 def confirm_omissions(
