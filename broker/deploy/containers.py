@@ -12,6 +12,7 @@ from datetime import datetime
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.clock import monotonic_ms, wall_clock_s
 from broker.deploy import commands, programs, units
@@ -41,16 +42,24 @@ class NoContainerError(ReloadError):
 
 
 class State(msgspec.Struct, frozen=True, rename="pascal"):
-    """Whether a container runs, and how it last exited."""
+    """Whether a container runs, and how it last exited.
+
+    Attributes:
+        error: Why the engine could not start it.
+        was_stopped: The exit code shows a failure, but the engine's events show no crash.
+    """
 
     status: str
     exit_code: int = 0
     pid: int = 0
     started_at: datetime | None = None
+    error: str = ""
+    was_stopped: bool = False
 
     @property
     def has_crashed(self) -> bool:
-        return self.status in {"exited", "stopped"} and self.exit_code not in STOP_CODES
+        has_failed = self.status in {"exited", "stopped"} and self.exit_code not in STOP_CODES
+        return has_failed and not self.was_stopped
 
 
 class Mount(msgspec.Struct, frozen=True, rename="pascal"):
@@ -156,7 +165,29 @@ def inspect(engine: str, name: str) -> Container:
     # The engines also take a name such as `db` for the start of another container's ID.
     if not found or found[0].name.removeprefix("/") != name:
         raise NoContainerError(f"{Path(engine).name} has no container with the name {name}")
-    return found[0]
+    state = replace(found[0].state, was_stopped=_was_stopped(engine, found[0]))
+    return replace(found[0], state=state)
+
+
+def _was_stopped(engine: str, container: Container) -> bool:
+    """Tell a stop from a crash, because some programs exit with 1 for both.
+
+    Docker keeps only its latest events, so an exit that it has forgotten counts as a stop. If the
+    engine cannot list events, the exit code decides.
+    """
+    state = container.state
+    if not state.has_crashed or state.error or state.started_at is None:
+        return False
+    options = [f"--filter=container={container.id}", f"--since={state.started_at.isoformat()}"]
+    if Path(engine).name == "podman":
+        options += ["--stream=false", "--format={{.Status}}"]
+    else:
+        options += [f"--until={wall_clock_s() + 1}", "--format={{.Action}}"]
+    try:
+        events = set(_run(engine, INSPECT_MS, "events", *options).splitlines())
+    except ReloadError:
+        return False
+    return bool(events & {b"kill", b"stop"}) or not events & {b"die", b"died"}
 
 
 def _find(destination: Destination) -> Container | None:
@@ -181,7 +212,7 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
     touched: tuple[str, ...] = ()
     try:
         if (before := _find(destination)) is None:
-            return DeployResult(is_skipped=True)
+            return DeployResult(is_skipped=True, is_missing=True)
         is_broken = name in request.broken and before.state.has_crashed
         if before.state.status not in {"running", "restarting"} and not is_broken:
             return DeployResult(is_skipped=True)

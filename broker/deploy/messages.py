@@ -103,6 +103,7 @@ class DeployResult(msgspec.Struct, frozen=True):
         broken: Those among them that have failed since.
         is_skipped: The container was left alone, because it is stopped, removed or not set up yet.
         activity: The answer to `observe`.
+        is_missing: No container has that name, so one that was renamed may have the old files.
     """
 
     step: DeploymentStep = ""
@@ -112,3 +113,4 @@ class DeployResult(msgspec.Struct, frozen=True):
     broken: tuple[str, ...] = ()
     is_skipped: bool = False
     activity: Activity = "unknown"
+    is_missing: bool = False

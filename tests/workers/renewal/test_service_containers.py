@@ -26,9 +26,12 @@ class FakeEngine:
     def __init__(self, home):
         self.name, self.state, self.calls = "/db", State("running"), []
         self.mounts, self.error = [Mount(str(home), "/data")], None
+        self.events = b""
         self.options = {"place": f"{home}/tls", "created": f"{home}/tls", "container": "db"}
 
     def run(self, _engine, _timeout_ms, verb, *_):
+        if verb == "events":
+            return self.events
         if verb != "container":
             self.calls.append(verb)
             self.state = State("running")
@@ -63,12 +66,14 @@ def test_only_a_running_or_crashing_container_is_touched(harness, engine, status
     assert engine.calls == calls
 
 
-@pytest.mark.parametrize(("change", "step"), [({"name": "/other"}, ""), ({"mounts": []}, "reload")])
-def test_renewal_skips_another_container_and_fails_for_a_lost_mount(harness, engine, change, step):
+@pytest.mark.parametrize(
+    ("change", "verdict"), [({"name": "/other"}, "waiting"), ({"mounts": []}, "failed")]
+)
+def test_renewal_reports_a_renamed_container_and_a_lost_mount(harness, engine, change, verdict):
     harness.add(restart=True, **engine.options)
     vars(engine).update(change)
     harness.add(restart=True, renew=True, **engine.options)
-    assert (harness.report.step, engine.calls) == (step, ["restart"])
+    assert (harness.report.verdict, engine.calls) == (verdict, ["restart"])
 
 
 def test_container_that_is_stopped_after_a_failed_command_stays_stopped(harness, engine):
@@ -143,3 +148,35 @@ def test_removed_container_differs_from_a_failing_engine(home, monkeypatch, erro
     monkeypatch.setattr(containers, "_run", Mock(side_effect=units.ReloadError(error)))
     request = DeployRequest("wiki", {}, observe=True)
     assert steps.run(Destination(container="db"), request, home).activity == activity
+
+
+def test_missing_container_is_reported_until_it_runs_again(harness, engine):
+    engine.name = "/other"
+    harness.add(restart=True, **engine.options)
+    assert harness.renew_due_and_get_error(new_process=True)
+    engine.name = "/db"
+    assert (harness.renew_due_and_get_error(new_process=True), engine.calls) == ("", [])
+
+
+@pytest.mark.parametrize(
+    ("events", "error", "has_crashed"),
+    [
+        (b"start\nkill\ndie\nstop\n", "", False),
+        (b"start\ndied\nstop\n", "", False),
+        (b"", "", False),
+        (b"start\nexec_start: kill -HUP 1\ndie\n", "", True),
+        (b"start\ndied\n", "", True),
+        (b"kill\ndie\nstop\n", "port is already allocated", True),
+    ],
+)
+def test_rollback_starts_only_a_container_that_exited_unasked(engine, events, error, has_crashed):
+    fields = {
+        "Status": "exited",
+        "ExitCode": 1,
+        "StartedAt": "2026-01-01T00:00:00Z",
+        "Error": error,
+    }
+    engine.state, engine.events = msgspec.convert(fields, State), events
+    destination = Destination(engine.options["place"], container="db")
+    containers.reload(destination, DeployRequest("wiki", {}, broken=("db",)))
+    assert engine.calls == ["restart"] * has_crashed

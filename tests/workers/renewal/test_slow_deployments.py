@@ -10,8 +10,10 @@ import pytest
 from broker.cli.node.certificates import read_leaf_summary
 from broker.deploy.messages import DeployResult
 from broker.host import listeners
+from broker.runtime.log_events import EventName
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import DAY_S, ServiceCertHarness
+from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 from workers.renewal import probe
 from workers.renewal.deployment import state_file
 from workers.renewal.logic import ServedCertificate
@@ -166,3 +168,12 @@ def test_rollback_that_an_error_interrupts_is_resumed(app, monkeypatch):
         patch.setattr(Reloader, "copy_and_reload", Mock(side_effect=OSError(errno.EIO, "error")))
         app.wait(5)
     assert (set(app.wait(60)), app.restarts) == ({"failed"}, 2)
+
+
+def test_stop_is_not_logged_as_a_failed_renewal_and_hides_none(app, caplog):
+    app.serial, app.activity = "", "stopped"
+    assert app.wait(60)[-1] == "waiting"
+    assert not get_logged_event_fields(caplog, EventName.CERTIFICATE_RENEWAL_FAILED)
+    app.refuses = True
+    app.wait(21 * DAY_S, 21 * DAY_S)
+    assert get_logged_event_fields(caplog, EventName.CERTIFICATE_RENEWAL_FAILED)

@@ -147,6 +147,9 @@ class ServiceHooks(HookSet):
     def recover_crashed_units(self) -> str:
         return self._reloader.recover_crashed_units()
 
+    def describe_if_missing(self) -> str:
+        return self._reloader.describe_if_missing()
+
     def stamp_copies(self) -> str:
         """Return a text that changes whenever the service's files should be compared again.
 

@@ -32,6 +32,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     crashes: int = 0
     keeps_trust_files: bool = False
     crl_digest: str = ""
+    is_missing: bool = False
 
 
 class LoadRecordFile:

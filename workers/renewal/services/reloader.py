@@ -55,6 +55,7 @@ class Reloader:
             is_adding=record.is_adding and not request.is_adding,
             reloaded=result.reloaded,
             broken=result.broken,
+            is_missing=result.is_missing,
             watched=Reload(result.reloaded, monotonic_ms()) if is_watched else None,
             crashes=record.crashes if is_watched and not is_deployment else 0,
         )
@@ -64,6 +65,22 @@ class Reloader:
         if not (self._config.unit or self._config.container):
             return "unknown"
         return self._send(replace(self._build_query(), observe=True)).activity
+
+    def describe_if_missing(self) -> str:
+        """Return a problem from a reload that found no container until one runs under its name.
+
+        For a service with probes, they show whether the reload was needed.
+        """
+        config = self._config
+        if config.probes or not config.container or not self._loaded.read().is_missing:
+            return ""
+        if self.observe() == "running":
+            self._loaded.update(is_missing=False)
+            return ""
+        return (
+            f"found no container {config.container} to reload; if it was renamed, repeat your "
+            "`cert add` with the new --container"
+        )
 
     def prepare_rollback(self) -> None:
         """Let the next reload start what has crashed since the last one, however much later."""

@@ -98,7 +98,7 @@ class ServiceRenewer:
         deploys = is_requested and (config.renew or not config.names_only)
         self._pending = kind if deploys else _Request.NONE
         self._issuance = Issuance(node, config, self._deployer, self._status)
-        self._revoked_serial = ""
+        self._revoked_serial = self._missing_container = ""
         self._approval_polls = 0
         self._copies_stamp = self._status.copies_stamp
         self._renewal, self._trust, self._check = Task(), Task(), Task()
@@ -162,6 +162,7 @@ class ServiceRenewer:
             self._deliver_trust_files()
         record = self._deployer.describe_state()
         with contextlib.suppress(errors.MeshError, OSError):  # the other tasks report these
+            self._missing_container = self._hooks.describe_if_missing()
             if not self._trust.error and self._sites.advance(
                 self._deployer.store,
                 is_served=record is not None and record.state == "served",
@@ -363,12 +364,13 @@ class ServiceRenewer:
         if self._check.due_ms <= self.handled_ms or is_urgent:
             interval_ms = 0 if is_urgent else CHECK_INTERVAL_MS
             self._check.due_ms = get_next_check_ms(self.handled_ms, interval_ms)
+        faults = list(self._iter_faults(record))
         status = ServiceStatus(
             reports.build(
                 self._config,
                 self._deployer.store,
                 record,
-                list(self._iter_faults(record)),
+                faults,
                 lacks_crl=bool(self._trust.error),
             ),
             self._config.request_id,
@@ -385,7 +387,8 @@ class ServiceRenewer:
         before, report = self._status, status.report
         if (status == before and self.unsaved_report is None) or not self._is_configured():
             return False
-        if report.detail not in {"", before.report.detail} and not status.awaits_approval:
+        has_failed = any(not fault.is_down for fault in faults) and not status.awaits_approval
+        if has_failed and report.detail != before.report.detail:
             log(EventName.CERTIFICATE_RENEWAL_FAILED, host=self._label, detail=report.detail)
         self._status, self.unsaved_report = status, report
         with contextlib.suppress(OSError):
@@ -428,5 +431,7 @@ class ServiceRenewer:
             yield reports.Fault("failed", self._check.step, self._check.error)
         if record is not None and crl_fault.text:
             yield crl_fault
+        if self._missing_container:
+            yield reports.Fault("waiting", "reload", self._missing_container, is_down=True)
         if awaits_more and not self._renewal.error:
             yield reports.Fault("waiting", "", names_error)
