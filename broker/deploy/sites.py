@@ -17,6 +17,7 @@ SITES_FILE = "sites.json"
 
 Result = Literal[
     "untested",
+    "skipped",
     "unreachable",
     "enforced",
     "outdated",
@@ -37,6 +38,7 @@ FAILURES: dict[Result, str] = {
 """The results that are a fault of a required site, worst first."""
 DESCRIPTIONS: dict[Result, str] = {
     "untested": "has not been tested since it last changed",
+    "skipped": "is not tested, because refused clients can make MariaDB block this host",
     "unreachable": "cannot be tested, because it does not answer",
     "enforced": "refuses revoked clients",
     **FAILURES,
@@ -69,6 +71,11 @@ class Site(msgspec.Struct, frozen=True):
     @property
     def has_fault(self) -> bool:
         return self.is_required and (self.result in FAILURES or not self.is_probed)
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether it is required and does not answer, which counts like a stopped service."""
+        return self.is_required and self.result == "unreachable"
 
     def is_among(self, choices: Collection[str]) -> bool:
         """Return whether one of the operator's choices, PORT or NAME:PORT, means this site."""

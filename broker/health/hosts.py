@@ -79,7 +79,7 @@ def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
                 text = f"{name} has admitted a revoked certificate, and not asked the check since"
             yield Problem(Code.CHECK_BYPASSED, f"{text}: certmesh doctor", name)
         elif site in health.roster.sites.failing:
-            text = f"{name} fails or refuses without a verdict from the revocation check"
+            text = f"{name} does not answer, or refuses without the revocation check's verdict"
             yield Problem(Code.CHECK_UNVERIFIED, f"{text}: certmesh doctor", name)
     report, address = health.roster.check_report, saved.listen.check
     silent_ms = at.now_ms - max(report[1] if report else 0, health.saved_ms)

@@ -9,14 +9,15 @@ from msgspec.structs import replace
 
 from broker.cli.commands.certificates.services import site_rows
 from broker.clock import wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig
+from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
 from broker.host.service_files import SERVICES_DIR
 from broker.settings.probe_target import list_client_paths
+from broker.wire.deployments import DeploymentReport
 from broker.wire.revocation_checks import ReportSites
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.fake_sites import FakeSites
 from workers.renewal import client_paths
-from workers.renewal.services import crl_check, site_probe, site_scheduler
+from workers.renewal.services import crl_check, reports, site_probe, site_scheduler
 from workers.renewal.services.site_monitor import SiteMonitor
 from workers.renewal.services.site_tracker import ROUTINE_MS, SiteTracker
 
@@ -282,3 +283,38 @@ def test_upgrade_keeps_the_known_readers_and_their_fault(service, fault):
     service.start(names)
     assert bool(service.run()) == bool(fault)
     assert service.show() == [(True, "outdated" if fault else "untested"), (False, "untested")]
+
+
+def test_silent_site_is_a_problem_only_while_its_service_is_served(service, sites):
+    service.add()
+    sites.default = "unreachable"
+    service.run(ROUTINE_MS)
+    service.hooks.on_reload()
+    assert "a.lan:8443" in service.tracker.silence
+    service.is_served = False
+    service.run()
+    assert not service.tracker.silence
+    service.is_served = True
+    service.step()
+    assert not service.tracker.silence
+    service.step()
+    assert service.tracker.silence
+    service.add(reset_crl_test=("a.lan:8443",))
+    assert not service.tracker.silence
+
+
+def test_silent_checked_site_fails_unless_its_service_is_down(service, sites):
+    sites.default, monitor = "unreachable", service.list_in_check_sites()
+    assert service.report(monitor) == ReportSites(failing=(CHECKED,))
+    service.directory.with_suffix(".json").write_text('{"label": "web"}')
+    down = DeploymentReport("web", "installed", step="probe", probes=(PORT,))
+    reports.save(service.directory.parent, ServiceStatus(down))
+    assert service.report(monitor) == ReportSites()
+
+
+def test_mariadb_site_is_skipped_unless_it_is_required(service, sites):
+    probes = ("mysql://127.0.0.1:3306",)
+    service.add(probes=probes)
+    assert (service.show(), sites.connections) == ([(False, "skipped")], [])
+    service.add(probes=probes, require_crl_test=("3306",))
+    assert service.show() == [(True, "enforced")]

@@ -12,6 +12,8 @@ from broker.deploy.messages import DeployResult
 from broker.host import listeners
 from broker.runtime.log_events import EventName
 from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.polling import eventually
+from tests.support.workers.fake_sites import FakeSites
 from tests.support.workers.service_cert_harness import DAY_S, ServiceCertHarness
 from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 from workers.renewal import probe
@@ -177,3 +179,11 @@ def test_stop_is_not_logged_as_a_failed_renewal_and_hides_none(app, caplog):
     app.refuses = True
     app.wait(21 * DAY_S, 21 * DAY_S)
     assert get_logged_event_fields(caplog, EventName.CERTIFICATE_RENEWAL_FAILED)
+
+
+def test_silent_required_site_counts_as_down(app, paths, monkeypatch):
+    FakeSites(monkeypatch).default, app.primary = "unreachable", Mock()
+    paths.run.mkdir(exist_ok=True)
+    app.add(require_crl_test=("8443",), **OPTIONS)
+    eventually(app.renew_due_and_get_error, within_s=20)
+    assert (app.report.verdict, app.report.is_down) == ("waiting", True)

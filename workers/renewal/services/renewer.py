@@ -431,7 +431,7 @@ class ServiceRenewer:
             yield reports.Fault("failed", self._check.step, self._check.error)
         if record is not None and crl_fault.text:
             yield crl_fault
-        if self._missing_container:
-            yield reports.Fault("waiting", "reload", self._missing_container, is_down=True)
+        if outage := self._missing_container or self._sites.silence:
+            yield reports.Fault("waiting", "reload", outage, is_down=True)
         if awaits_more and not self._renewal.error:
             yield reports.Fault("waiting", "", names_error)

@@ -158,12 +158,18 @@ def record(site: Site, seen: Observation) -> Site:
 def needs_confirmation(plan: Plan, seen: Observation) -> bool:
     """Return whether a test has found a fault that an unfinished reload could explain."""
     is_new = plan.follows_change or seen.result != plan.site.result
-    return is_new and seen.result in FAILURES and record(plan.site, seen).is_required
+    return (
+        is_new and seen.result in {*FAILURES, "unreachable"} and record(plan.site, seen).is_required
+    )
 
 
 def invalidate(site: Site) -> Site:
-    """Forget a result from before a change, unless it is a fault."""
-    return site if site.has_fault else replace(site, result="untested")
+    """Forget a result from before a change, unless it is a problem."""
+    return site if site.has_fault or site.is_silent else replace(site, result="untested")
+
+
+def forget_silence(site: Site) -> Site:
+    return replace(site, result="untested") if site.is_silent else site
 
 
 def reconcile(
@@ -196,3 +202,10 @@ def describe_faults(sites: Sequence[Site]) -> str:
             f"`cert add` with that name and --probe, or, if the site is gone, once with {options}"
         )
     return "; ".join(texts)
+
+
+def describe_silence(site: Site) -> str:
+    return (
+        f"{site.label} must refuse revoked clients, but does not answer at {site.address}; "
+        f"if the site is gone, repeat your `cert add` once with --reset-crl-test {site.label}"
+    )

@@ -7,7 +7,9 @@ the runtime directory, because the settings state the requirement and the broker
 from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
+from broker.deploy.service import list_configs, read_status
 from broker.deploy.sites import Site, read_sites
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.paths import Paths
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
@@ -30,6 +32,7 @@ class SiteMonitor:
     def __init__(self, settings: Settings, paths: Paths) -> None:
         self._plans = {url: plan_test(url, settings) for url in settings.check.sites[:SITES_MAX]}
         self._scheduler = SiteScheduler(paths, paths.run, INTERVAL_MS)
+        self._services = paths.certificates / SERVICES_DIR
         stored = {site.label: site for site in read_sites(paths.run) or ()}
         listed = {plan.site.label: plan.site for plan in self._plans.values()}
         self._scheduler.store(stored.get(label, site) for label, site in listed.items())
@@ -59,8 +62,19 @@ class SiteMonitor:
         return ReportSites(
             enforcing=tuple(url for url, site in fresh if site.result == "enforced"),
             admitting=tuple(url for url, site in sites if site.result == "admits_revoked"),
-            failing=tuple(url for url, site in sites if site.result == "no_verdict"),
+            failing=tuple(url for url, site in sites if self._is_failing(site)),
         )
+
+    def _is_failing(self, site: Site) -> bool:
+        return site.result == "no_verdict" or (site.is_silent and not self._is_down(site.port))
+
+    def _is_down(self, port: int) -> bool:
+        """Return whether a service's own problem already says that a port fails its probe."""
+        reports = (
+            read_status(self._services, c.label).report for c in list_configs(self._services)
+        )
+        targets = (target for one in reports if one.step == "probe" for target in one.probes)
+        return any(parse_tls_probe_target(target).port == port for target in targets)
 
 
 def plan_test(url: str, settings: Settings) -> site_logic.Plan:

@@ -108,7 +108,9 @@ class SiteProber:
         return Observation(result, address, wall_clock_s())
 
     def _look_without_certificate(self, plan: Plan) -> Observation | None:
-        """Return the result of a site that asks for no certificate, which takes no CA."""
+        """Return the result of a site that is to get no certificate, which takes no CA."""
+        if parse_tls_probe_target(plan.targets[0]).scheme == "mysql":
+            return Observation("skipped", plan.targets[0], at=0)
         result: Result = "unreachable"
         addresses = _list_addresses(plan)
         for address in [one for one in addresses if one in plan.targets] or addresses:

@@ -161,7 +161,7 @@ class SiteScheduler:
 
 
 def _needs_tests(site: Site) -> bool:
-    return site.is_required or site.result != "public"
+    return site.is_required or site.result not in {"public", "skipped"}
 
 
 def _list_requirements(sites: Iterable[Site]) -> list[tuple[str, bool]]:

@@ -54,6 +54,12 @@ class SiteTracker:
         faulty = [site for site in self._scheduler.sites if site.has_fault]
         return site_logic.describe_faults(faulty)
 
+    @property
+    def silence(self) -> str:
+        """Describes a required site that does not answer although the service's probes pass."""
+        silent = [site for site in self._scheduler.sites if site.is_silent and site.is_probed]
+        return site_logic.describe_silence(silent[0]) if silent and self._is_served else ""
+
     def begin_cert_add(self) -> None:
         self._scheduler.store(site_logic.reset(self._scheduler.sites, self._config.reset_crl_test))
         self._live_stamp = None
@@ -65,7 +71,7 @@ class SiteTracker:
         self._follow_certificate(store)
         self._follow_crl()
         if self._is_served not in {None, is_served}:
-            scheduler.invalidate(scheduler.sites)
+            scheduler.invalidate(map(site_logic.forget_silence, scheduler.sites))
         self._is_served = is_served
         if (results := scheduler.take_results()) is not None and self._record(results):
             return True
