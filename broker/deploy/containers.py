@@ -200,10 +200,11 @@ def _find(destination: Destination) -> Container | None:
         return None
 
 
-def observe(destination: Destination) -> Activity:
+def observe(destination: Destination) -> DeployResult:
     """Return what a service's container does, or raise `ReloadError`."""
-    container = _find(destination)
-    return container.activity if container else "stopped"
+    if (container := _find(destination)) is None:
+        return DeployResult(activity="stopped")
+    return DeployResult(activity=container.activity, pid=container.state.pid)
 
 
 def reload(destination: Destination, request: DeployRequest) -> DeployResult:

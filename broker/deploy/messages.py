@@ -104,6 +104,7 @@ class DeployResult(msgspec.Struct, frozen=True):
         is_skipped: The container was left alone, because it is stopped, removed or not set up yet.
         activity: The answer to `observe`.
         is_missing: No container has that name, so one that was renamed may have the old files.
+        pid: The main process of the observed container, or 0.
     """
 
     step: DeploymentStep = ""
@@ -114,3 +115,4 @@ class DeployResult(msgspec.Struct, frozen=True):
     is_skipped: bool = False
     activity: Activity = "unknown"
     is_missing: bool = False
+    pid: int = 0

@@ -6,14 +6,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from broker.deploy import commands, containers, files, units
-from broker.deploy.messages import Activity, DeployRequest, DeployResult, Destination
+from broker.deploy.messages import DeployRequest, DeployResult, Destination
 from broker.host.service_files import TRUST_FILES
 
 
 def run(destination: Destination, request: DeployRequest, password_backup: Path) -> DeployResult:
     """Carry out a request, and return the step that failed, if any."""
     if request.observe:
-        return DeployResult(activity=_observe(destination, request))
+        return _observe(destination, request)
     if request.recover:
         return units.reload(destination, request)
     directory, pems, is_foreign = destination.directory, request.files, False
@@ -34,13 +34,13 @@ def run(destination: Destination, request: DeployRequest, password_backup: Path)
     return replace(result, kept_foreign_ca=is_foreign)
 
 
-def _observe(destination: Destination, request: DeployRequest) -> Activity:
+def _observe(destination: Destination, request: DeployRequest) -> DeployResult:
     try:
         if destination.container:
             return containers.observe(destination)
-        return units.observe(destination, request)
+        return DeployResult(activity=units.observe(destination, request))
     except units.ReloadError:
-        return "unknown"
+        return DeployResult(activity="unknown")
 
 
 def _reload(destination: Destination, request: DeployRequest) -> DeployResult:

@@ -25,7 +25,7 @@ from broker.wire.console_api import HookRun
 from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.work import DryRunHookResult, InstallResult
 from workers.renewal import logic, reusable_certificate
-from workers.renewal.client_paths import ClientPaths
+from workers.renewal.client_paths import ClientPaths, HostPath
 from workers.renewal.deployment import driver, host_report, machine
 from workers.renewal.deployment.observer import Observer
 from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
@@ -58,9 +58,11 @@ class CertificateDeployer(msgspec.Struct, dict=True):
 
     @cached_property
     def observer(self) -> Observer:
-        return Observer(
-            self.hooks, self.prober, self.rules, self.policy.probe, self.server_name, self.paths
-        )
+        paths = self.paths or [
+            HostPath(self.prober, target, self.store.directory, self.server_name)
+            for target in self.policy.probe
+        ]
+        return Observer(self.hooks, self.prober, self.rules, paths)
 
     @cached_property
     def state_file(self) -> StateFile:

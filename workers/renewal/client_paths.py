@@ -18,17 +18,22 @@ import errno
 import functools
 import math
 import os
+import zlib
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
-from broker.clock import boottime_ms
+from broker.clock import boottime_ms, wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig
+from broker.errors import MalformedMessageError
 from broker.host import addresses, listeners
 from broker.runtime.files import replace_file_without_fsync
+from broker.runtime.main import has_once_flag
 from broker.settings.probe_target import (
     LOCAL_HOST,
     WILDCARD_LABEL,
@@ -38,6 +43,7 @@ from broker.settings.probe_target import (
 )
 from broker.settings.validation import is_loopback
 from broker.units import Millis
+from broker.wire.json_files import decode_json
 from workers.renewal import port_budget
 from workers.renewal.logic import ProbeResult, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
@@ -55,6 +61,7 @@ UNKNOWN_NAME_ALERTS = ("UNRECOGNIZED_NAME", "ALERT_INTERNAL_ERROR")
 """How a server without a default site refuses a name. Caddy sends the second."""
 WILDCARDS_FILE = "wildcards-served"
 """Lists each target and invented name at which the service's certificate has been seen."""
+BOOT_DRIFT_S_MAX = 60
 
 
 class _Listeners(NamedTuple):
@@ -62,6 +69,18 @@ class _Listeners(NamedTuple):
     is_shared: bool = False
     is_loopback_only: bool = False
     sockets: int = 0
+
+
+class _Snapshot(msgspec.Struct, frozen=True):
+    """What a timer member needs to stay within a port's budget. It holds for one boot."""
+
+    booted_at: int
+    listeners: _Listeners
+    paths: list[tuple[str, ProbeResult]]
+    verdict: ProbeResult | None
+    probed_ms: int
+    changed_ms: int
+    paid_ms: int
 
 
 class ClientPaths:
@@ -82,6 +101,15 @@ class ClientPaths:
         self._verdict: ProbeResult | None = None
         self._checks = self._connections = 0
         self._probed_ms = self._changed_ms = 0
+        self._snapshot_file = directory / f"probe-{zlib.crc32(target.encode()):08x}.json"
+        self._spans_runs = has_once_flag() and self._budget.has_long_pauses
+        if self._spans_runs:
+            self._load_snapshot()
+
+    @property
+    def would_miss_a_stop(self) -> bool:
+        """Whether the next probe has to wait, and there is no listener to watch until then."""
+        return not self._listeners.sockets and self.get_delay_ms() > 0
 
     def get_delay_ms(self) -> int:
         """Return how long `probe` will only repeat its last result.
@@ -116,8 +144,36 @@ class ClientPaths:
         if last is None or deadline_ms or result.served != last.served:
             self._changed_ms = self._probed_ms
             self._connections = min(self._connections, 1)  # an event only restarts the interval
+        if self._spans_runs and self._connections:
+            self._connections += 1  # each new process also asks for the other key type
         self._budget.charge(self._connections)
+        if self._spans_runs:
+            self._save_snapshot()
         return result
+
+    def _load_snapshot(self) -> None:
+        with contextlib.suppress(OSError, MalformedMessageError):
+            saved = decode_json(self._snapshot_file.read_bytes(), _Snapshot)
+            if abs(saved.booted_at - _get_boot_time()) <= BOOT_DRIFT_S_MAX:
+                self._listeners = saved.listeners
+                self._paths = deque(saved.paths)
+                self._verdict = saved.verdict
+                self._probed_ms = saved.probed_ms
+                self._changed_ms = saved.changed_ms
+                self._budget.paid_ms = saved.paid_ms
+
+    def _save_snapshot(self) -> None:
+        snapshot = _Snapshot(
+            _get_boot_time(),
+            self._listeners,
+            list(self._paths),
+            self._verdict,
+            self._probed_ms,
+            self._changed_ms,
+            self._budget.paid_ms,
+        )
+        with contextlib.suppress(OSError):
+            replace_file_without_fsync(self._snapshot_file, msgspec.json.encode(snapshot))
 
     def _connect(self, target: str, serial: str, name: str) -> ProbeResult:
         result = self._prober.probe_target(target, serial, name)
@@ -130,8 +186,8 @@ class ClientPaths:
 
     def _are_next_paths_unchanged(self, serial: str) -> bool:
         self._checks += 1
-        is_early = self._budget.get_delay_ms() > 0
-        if (is_early or self._checks % CHECKS_PER_CYCLE == 0) and self._have_listeners_changed():
+        is_rare = self._budget.has_long_pauses or self._budget.get_delay_ms() > 0
+        if (is_rare or self._checks % CHECKS_PER_CYCLE == 0) and self._have_listeners_changed():
             return False
         count = 1 if self._budget.is_quiet else math.ceil(len(self._paths) / CHECKS_PER_CYCLE)
         for _ in range(count):
@@ -217,6 +273,25 @@ class ClientPaths:
                 wrong = other if first.served else first
                 return replace(wrong, description=text, rollback_helps=False, is_partial=True)
         return first
+
+
+class HostPath(ClientPaths):
+    """A target in `renewal.probe`, which is asked only for the host's own name."""
+
+    def __init__(self, prober: TLSPortProber, target: str, directory: Path, name: str) -> None:
+        super().__init__(prober, target, directory)
+        self._name = name
+
+    @override
+    def _probe_all(self, serial: str, sans: Sequence[str]) -> ProbeResult:
+        self._listeners = _find_listeners(self._target)
+        result = self._connect(self._target, serial, self._name)
+        self._paths = deque([(self._name, result)])
+        return result
+
+
+def _get_boot_time() -> int:
+    return wall_clock_s() - boottime_ms() // 1000
 
 
 def list_paths(target: str, sans: Sequence[str]) -> list[ClientPath]:

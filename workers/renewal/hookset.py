@@ -110,6 +110,10 @@ class HookSet:
         """Return what the service's units or container do now. This may start a process."""
         return "unknown"
 
+    def is_process_alive(self) -> bool:
+        """Return whether `observe` has found a process that still exists. This is cheap."""
+        return False
+
     def clear_finished_hook_attempts(self) -> None:
         """Clear the records of finished certificate hooks, at the start or end of a deployment."""
         with contextlib.suppress(OSError):

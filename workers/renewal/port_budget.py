@@ -37,28 +37,32 @@ class Share:
         self._interval_ms = config.probe_interval_ms if config else 0
         cost_ms = QUIET_CONNECTION_COST_MS if self.is_quiet else CONNECTION_COST_MS
         self._cost_ms = min(cost_ms, self._interval_ms or cost_ms)
-        self._paid_ms = 0
+        self.paid_ms = 0
         with _lock:
             _shares.add(self)
 
     @property
+    def has_long_pauses(self) -> bool:
+        return self.is_quiet or bool(self._interval_ms)
+
+    @property
     def is_in_use(self) -> bool:
-        return bool(self._paid_ms) and boottime_ms() < self._paid_ms + self._cost_ms
+        return bool(self.paid_ms) and boottime_ms() < self.paid_ms + self._cost_ms
 
     def get_delay_ms(self) -> int:
         """Return how long the next routine check has to wait."""
-        return max(0, self._paid_ms - CREDIT_MS - boottime_ms())
+        return max(0, self.paid_ms - CREDIT_MS - boottime_ms())
 
     def charge(self, connections: int) -> None:
         """Pay for a finished check. Do not count refused connections, which no server sees."""
         now_ms = boottime_ms()
         if not connections:
-            self._paid_ms = min(self._paid_ms, now_ms)
+            self.paid_ms = min(self.paid_ms, now_ms)
             return
         others = sum(one is not self and one.is_in_use for one in _list_shares(self.port))
-        start_ms = now_ms if self.get_delay_ms() else max(now_ms, self._paid_ms)
+        start_ms = now_ms if self.get_delay_ms() else max(now_ms, self.paid_ms)
         cost_ms = connections * self._cost_ms * (others + 1)
-        self._paid_ms = max(start_ms + cost_ms, now_ms + self._interval_ms)
+        self.paid_ms = max(start_ms + cost_ms, now_ms + self._interval_ms)
 
 
 def is_quiet(target: str) -> bool:

@@ -67,30 +67,8 @@ class TLSPortProber:
             fetch_served_certificate, roots=roots, revoked_serials=revoked_serials
         )
 
-    def probe(self, targets: Sequence[str], serial: str, name: str) -> tuple[ProbeResult, ...]:
-        """Poll each target until it serves `serial` or time runs out, and return the results.
-
-        Args:
-            targets: Entries of `[renewal] probe`.
-            serial: The expected serial, in hex.
-            name: The SNI name to send.
-
-        Raises:
-            WorkerShuttingDownError: A stop was requested while waiting for a port.
-        """
-        deadline_ms = self.start_deadline_ms()
-        return tuple(
-            self.poll(partial(self.probe_target, target, serial, name), deadline_ms)
-            for target in targets
-        )
-
-    def probe_each_target_once(
-        self, targets: Sequence[str], serial: str, name: str
-    ) -> tuple[ProbeResult, ...]:
-        return tuple(self.probe_target(target, serial, name) for target in targets)
-
     def get_max_probe_duration_ms(self, targets: Sequence[str]) -> int:
-        """Return the maximum duration of `probe`."""
+        """Return how long polling these targets can take."""
         return self._wait_ms + len(targets) * TARGET_TIMEOUT_MS if targets else 0
 
     def start_deadline_ms(self) -> Millis:

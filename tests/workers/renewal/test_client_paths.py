@@ -172,3 +172,16 @@ def test_probes_of_a_faulty_mail_port_back_off_to_its_budget(server):
     server.connections = 0
     assert server.check(90) == ["stale"] * 90
     assert 0 < server.connections <= 4
+
+
+def test_timer_member_keeps_the_budget_and_the_turn_between_runs(server, monkeypatch):
+    def run():
+        server.clock.advance(900_000)
+        return server.harness.renew_due_and_get_error(new_process=True)
+
+    monkeypatch.setattr("sys.argv", ["renewal", "--once"])
+    server.harness.add(probes=("smtp://127.0.0.1:2526",), probe_wait_ms=0)
+    server.connections = 0
+    assert ({run() for _ in range(4)}, server.connections) == ({""}, 2)
+    server.is_wrong = lambda _, name: name == NAMES[1]
+    assert any(run() for _ in range(12))

@@ -156,5 +156,5 @@ def test_shutdown_interrupts_probing_a_port_that_serves_the_old_certificate(tmp_
     timer = threading.Timer(0.2, asked.touch)
     timer.start()
     with pytest.raises(WorkerShuttingDownError):
-        prober.probe(("127.0.0.1:1",), "1", "nas.mesh.internal")
+        prober.poll(lambda: prober.probe_target("127.0.0.1:1", "1", ""), prober.start_deadline_ms())
     timer.join()

@@ -1,7 +1,12 @@
 """All users of a port stay within its budget together, and none starves."""
 
+from unittest.mock import Mock
+
 from broker.deploy.service import ServiceCertificateConfig
 from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.workers.small_ca import SmallCA
+from tests.workers.renewal import deployment_helpers as helpers
+from workers.renewal import probe
 from workers.renewal.port_budget import Share
 
 
@@ -31,3 +36,17 @@ def test_ten_services_on_a_web_port_never_wait():
 def test_mosquitto_is_quiet_on_any_port():
     share = Share("tcp://127.0.0.1:1884", ServiceCertificateConfig("mqtt", unit="mosquitto"))
     assert count_daily_connections({share: 1})[0] <= 4 * 24 + 1
+
+
+def test_host_certificate_is_probed_within_the_budget(paths, settings, monkeypatch):
+    def serve(*_, **__):
+        return probe.ServedCertificate(deployer.store.load_live_certificate().serial)
+
+    monkeypatch.setattr(probe, "fetch_served_certificate", fetch := Mock(side_effect=serve))
+    with install_fake_clock() as clock:
+        deployer = helpers.make_certificate_deployer(paths, settings, probe=("imap://127.0.0.1:1",))
+        helpers.deploy_new_certificate(deployer, SmallCA())
+        for _ in range(91):
+            clock.advance(40_000)
+            deployer.check_ports()
+    assert fetch.call_count == 1 + 4

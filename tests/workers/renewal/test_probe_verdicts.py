@@ -50,7 +50,7 @@ def issue(
 
 def probe(target: str, serial: str, revoked: tuple[str, ...] = ()) -> DeploymentOutcome:
     prober = TLSPortProber(BlockingHookWaiter(), roots=(CA.root,), revoked_serials=revoked)
-    results = prober.probe_each_target_once((target,), serial, APP)
+    results = [prober.probe_target(target, serial, APP)]
     return decide_deployment_outcome((), results, may_roll_back=True)
 
 

@@ -2,9 +2,11 @@
 
 import errno
 import json
+import subprocess
 from ipaddress import ip_address
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from broker.cli.node.certificates import read_leaf_summary
@@ -33,7 +35,7 @@ class App(ServiceCertHarness):
     """Serves the live certificate, or else `serial`. It opens no socket."""
 
     serial, activity = None, "running"
-    restarts = connections = inspections = 0
+    restarts = connections = inspections = pid = 0
 
     def fetch(self, *_, **__):
         self.connections += 1
@@ -44,7 +46,7 @@ class App(ServiceCertHarness):
     def send(self, request):
         self.restarts += request.reload
         self.inspections += request.observe
-        return DeployResult(activity=self.activity)
+        return msgspec.convert({"activity": self.activity, "pid": self.pid}, DeployResult)
 
     def wait(self, seconds, step_s=5, **options):
         verdicts = []
@@ -187,3 +189,16 @@ def test_silent_required_site_counts_as_down(app, paths, monkeypatch):
     app.add(require_crl_test=("8443",), **OPTIONS)
     eventually(app.renew_due_and_get_error, within_s=20)
     assert (app.report.verdict, app.report.is_down) == ("waiting", True)
+
+
+def test_stop_is_noticed_without_a_local_listener(app, monkeypatch):
+    monkeypatch.setattr(listeners, "list_addresses", lambda _: [])
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+        app.pid = process.pid
+        app.add(probe_interval_ms=3_600_000, **OPTIONS)
+        app.wait(160)
+        app.connections = app.inspections = 0
+        app.wait(1200, 40)
+        assert (app.connections, app.inspections) == (0, 0)
+    app.serial, app.activity = "", "stopped"
+    assert app.wait(55)[-1] == "waiting"

@@ -85,9 +85,8 @@ def test_unrelated_certificate_is_reported_with_its_subject_and_issuer(
 ) -> None:
     with run_tls_server(ca, tmp_path, host="printer") as (target, serial, _):
         seen = fetch_served_certificate(target, APP)
-        results = TLSPortProber(
-            BlockingHookWaiter(), probe_function=lambda *_: seen
-        ).probe_each_target_once((target,), "1", APP)
+        prober = TLSPortProber(BlockingHookWaiter(), probe_function=lambda *_: seen)
+        results = [prober.probe_target(target, "1", APP)]
         verdict = decide_deployment_outcome((), results, may_roll_back=False)
     assert seen.serial == serial
     assert seen.foreign_identity.startswith("subject CN=printer,")
@@ -106,14 +105,13 @@ def test_names_from_an_unrelated_certificate_are_sanitized_and_truncated(
     assert len(identity) == len("subject , issuer ") + 2 * NAME_LENGTH_MAX
 
 
-def test_prober_checks_every_port_and_names_the_one_serving_an_old_certificate() -> None:
+def test_outcome_names_the_port_serving_an_old_certificate() -> None:
     served = {"tcp://a:1": "aa", "tcp://b:2": "old"}
     prober = TLSPortProber(
         BlockingHookWaiter(),
-        wait_ms=300,
         probe_function=lambda target, _: ServedCertificate(served[target]),
     )
-    results = prober.probe(tuple(served), "aa", APP)
+    results = [prober.probe_target(target, "aa", APP) for target in served]
     assert [result.served for result in results] == [True, False]
     assert (
         decide_deployment_outcome((), results, may_roll_back=False).detail

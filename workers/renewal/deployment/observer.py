@@ -29,19 +29,18 @@ class _Check(NamedTuple):
 
 
 class Observer(msgspec.Struct):
-    """Probes a service's `paths`, or else the `targets` with the SNI name `server_name`."""
+    """Probes the `paths` of one certificate."""
 
     hooks: HookSet
     prober: TLSPortProber
     rules: Rules
-    targets: Sequence[str]
-    server_name: str
     paths: Sequence[ClientPaths]
     was_check_slow: bool = False
     _check_ahead: _Check | None = None
     _checked_ms: int | None = None
     _inspected_ms: int = 0
     _grace_ms: int | None = None
+    _expects_running: bool = True
 
     @property
     def awaits_restart(self) -> bool:
@@ -84,6 +83,8 @@ class Observer(msgspec.Struct):
             check = self._check(live, grace_ms, force=True)
         elif check is None and self._is_probe_due(state):
             check = self._check(live, grace_ms, force=self._is_at_deadline(state))
+        if unit is not None:
+            self._expects_running = unit == "running"
         if check is None:
             return None
         probes, was_silent = check.probes, self.awaits_restart
@@ -109,7 +110,7 @@ class Observer(msgspec.Struct):
         return state.health.is_working and not (state.progress.is_pending or self.rules.is_device)
 
     def _get_interval_ms(self, state: State) -> int | None:
-        if not self.targets and not state.progress.is_pending:
+        if not self.paths and not state.progress.is_pending:
             return None
         return probe_policy.get_check_interval_ms(state, self.rules, wall_clock_s(), boottime_ms())
 
@@ -124,9 +125,17 @@ class Observer(msgspec.Struct):
         return boottime_ms() >= probe_policy.get_next_check_ms(self._checked_ms, interval_ms)
 
     def _is_inspection_due(self, state: State) -> bool:
-        if not self.rules.is_watched or state.progress.phase == "done":
+        if not self.rules.is_watched:
             return False
+        if state.progress.phase == "done":
+            return state.health.is_working and self._may_have_stopped_unseen()
         return boottime_ms() >= self._inspected_ms + probe_policy.UNIT_INTERVAL_MS
+
+    def _may_have_stopped_unseen(self) -> bool:
+        next_ms = probe_policy.get_next_check_ms(self._inspected_ms, probe_policy.CHECK_INTERVAL_MS)
+        if not self._expects_running or boottime_ms() < next_ms or self.hooks.is_process_alive():
+            return False
+        return any(paths.would_miss_a_stop for paths in self.paths)
 
     def _is_at_deadline(self, state: State) -> bool:
         is_open = state.progress.phase != "done"
@@ -146,13 +155,11 @@ class Observer(msgspec.Struct):
         if not force and self.paths and all(paths.get_delay_ms() for paths in self.paths):
             return None
         probes = self._probe(live, wait=False, force=force)
+        self._expects_running = True
         self.was_check_slow = boottime_ms() - started_ms >= SLOW_CHECK_MS
         return _Check(live.serial, probes, grace_ms, boottime_ms())
 
     def _probe(self, live: LiveCertificate, *, wait: bool, force: bool) -> Sequence[ProbeResult]:
-        if not self.paths:
-            probe = self.prober.probe if wait else self.prober.probe_each_target_once
-            return probe(self.targets, live.serial, self.server_name)
         until_ms = self.prober.start_deadline_ms() if wait else boottime_ms()
         return [
             one.probe(live.serial, live.sans, until_ms if force else None) for one in self.paths

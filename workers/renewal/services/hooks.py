@@ -193,6 +193,10 @@ class ServiceHooks(HookSet):
     def observe(self) -> Activity:
         return self._reloader.observe()
 
+    @override
+    def is_process_alive(self) -> bool:
+        return self._reloader.is_process_alive()
+
     def _deploy_certificate(
         self, event: str, environment: Mapping[str, str], *, retry: bool
     ) -> list[HookRun]:

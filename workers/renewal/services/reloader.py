@@ -5,6 +5,7 @@ before a reload, because only those may be started afterward.
 """
 
 import contextlib
+import os
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -32,7 +33,7 @@ class Reloader:
         self._waiter = waiter
         self._password_backup = directory / KEYSTORE_PASSWORD
         self._loaded = LoadRecordFile(directory)
-        self._next_look_ms = 0
+        self._next_look_ms = self._pid = 0
 
     def copy(self, files: dict[str, bytes], *, keep_foreign_ca: bool = False) -> DeployResult:
         return self._send(DeployRequest(self._config.label, files, keep_foreign_ca=keep_foreign_ca))
@@ -64,7 +65,17 @@ class Reloader:
     def observe(self) -> Activity:
         if not (self._config.unit or self._config.container):
             return "unknown"
-        return self._send(replace(self._build_query(), observe=True)).activity
+        result = self._send(replace(self._build_query(), observe=True))
+        self._pid = result.pid
+        return result.activity
+
+    def is_process_alive(self) -> bool:
+        """Ask the kernel directly, because the node's sandbox hides other processes in /proc."""
+        try:
+            os.getpgid(self._pid)
+        except OSError:
+            return False
+        return bool(self._pid)
 
     def describe_if_missing(self) -> str:
         """Return a problem from a reload that found no container until one runs under its name.
