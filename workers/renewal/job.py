@@ -19,6 +19,7 @@ from broker.errors import CSRRejectedError, MeshError, NotFoundError, NotPrimary
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.main import has_once_flag
+from broker.units import DAY_S
 from broker.wire import work as wire
 from broker.wire.base import Ack, Body, Reply
 from broker.wire.enrollment import IssuedCertificateChain
@@ -31,6 +32,7 @@ from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
 from workers.renewal import logic
 from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.deployment import machine
 from workers.renewal.hookset import HookSet
 from workers.renewal.key_proof import sign_csr_ownership_proof
 from workers.renewal.lease_renewer import LeaseRenewer
@@ -259,6 +261,14 @@ class LocalRenewalRunner(msgspec.Struct):
         self, lease_id: int, item: wire.RenewOwnCertificate
     ) -> wire.InstallResult | wire.WorkFailed:
         undeployed, issuer = self._find_undeployed_certificate(item), item.primary
+        if item.fresh:
+            self.deployer.reset_retries()
+        if undeployed is not None and self._is_paused(undeployed):
+            cause = self.deployer.state_file.read().health.detail
+            detail = (
+                f"retries are paused until you run certmesh cert renew, on {item.host}; {cause}"
+            )
+            return wire.WorkFailed(detail[: logic.DETAIL_LENGTH_MAX])
         if undeployed is not None:
             result = self._redeploy_certificate_and_report(undeployed)
         else:
@@ -277,6 +287,14 @@ class LocalRenewalRunner(msgspec.Struct):
             # The certificate is still due, and the broker backs off only after a failure.
             return wire.WorkFailed(result.detail)
         return result
+
+    def _is_paused(self, undeployed: LiveCertificate) -> bool:
+        """The node itself needs the live certificate, so a pause ends a day before its expiry."""
+        live, now = self.deployer.store.load_live_certificate(), wall_clock_s()
+        revoked = RevokedSerials(self.ctx.paths.trust / CRL_FILE)
+        if live is None or live.not_after - now <= DAY_S or live.serial in revoked:
+            return False
+        return machine.is_paused(self.deployer.state_file.read(), undeployed.serial, now)
 
     def _obtain_certificate(
         self, lease_id: int, item: wire.RenewOwnCertificate

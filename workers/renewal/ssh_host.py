@@ -11,13 +11,18 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from broker import errors
-from broker.certfiles.ssh import SSHPublicKey, parse_certificate, parse_public_key
+from broker.certfiles.ssh import (
+    SSHCertificateInfo,
+    SSHPublicKey,
+    parse_certificate,
+    parse_public_key,
+)
 from broker.clock import boottime_ms, wall_clock_s
 from broker.host import openssh, openssh_config, sshd, sshd_usage
 from broker.host.openssh import SSHServer, SSHSetup, SSHStatus
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.units import UnixSeconds, compute_backoff_ms, compute_due_time
+from broker.units import DAY_S, UnixSeconds, compute_backoff_ms, compute_due_time
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
 from workers.renewal.deployment import driver, machine
@@ -53,6 +58,8 @@ class SSHHostMaintainer:
         self._needs_retry = False
         self._sshd: sshd.Daemon | None = None
         self._confirmed_load_ns = 0
+        self._deployment = State()
+        self._run_id = ""
         self.report = UNCHECKED
 
     def maintain(self, tls_serial: str) -> None:
@@ -192,7 +199,13 @@ class SSHHostMaintainer:
             raise errors.MalformedMessageError(
                 "the CA's answer is not a certificate for this host key"
             )
-        if openssh.write_if_changed(openssh.HOST_CERTIFICATE, f"{answer.certificate}\n".encode()):
+        if setup.run_id != self._run_id or not _is_good_for_a_day(previous, key, view):
+            self._run_id = setup.run_id
+            self._deployment = State()
+        is_paused = machine.is_paused(self._deployment, issued.serial, wall_clock_s())
+        if not is_paused and openssh.write_if_changed(
+            openssh.HOST_CERTIFICATE, f"{answer.certificate}\n".encode()
+        ):
             log(EventName.CERTIFICATE_RENEWED, host="ssh", serial=issued.serial)
         not_after = UnixSeconds(min(issued.not_after, 1 << 40))  # "forever" exceeds the wire limit
         if not setup.anchors.authorities or not _exists(openssh.SERVER_DROP_IN, setup):
@@ -207,17 +220,31 @@ class SSHHostMaintainer:
         """Have sshd serve the installed certificate."""
         self._ctx.send_heartbeat(5 * openssh.TOOL_TIMEOUT_S * 1000)
         target = SSHTarget(server, self._sshd, certificate, previous, self._wait)
+        is_paused = machine.is_paused(self._deployment, target.serial, wall_clock_s())
+        if is_paused and not target.is_served():
+            return self._deployment.health
         try:
             # Nothing is saved, because each check starts by asking sshd what it serves.
-            state = machine.begin(State(), Progress())
-            return driver.run(target, state, Rules(), save=lambda _: None).health
+            state = machine.begin(self._deployment, Progress(serial=target.serial))
+            state = driver.run(target, _note_expiry(state, previous), Rules(), save=lambda _: None)
         finally:
             if target.was_reloaded:
                 self._find_sshd(server)
+        self._deployment = state if target.was_reloaded else machine.reset_retries(state)
+        return state.health
 
     def _wait(self, wait_ms: int) -> None:
         self._ctx.wait(wait_ms)
         self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
+
+
+def _note_expiry(state: State, previous: str) -> State:
+    """Record when the certificate being replaced expires, which ends a pause."""
+    info = parse_certificate(previous)
+    if info is None or info.serial == state.progress.serial:
+        return state
+    health = replace(state.health, in_use=info.serial, in_use_until=UnixSeconds(info.not_after))
+    return State(health, replace(state.progress, before=health))
 
 
 def _is_up_to_date(setup: SSHSetup, anchors: SSHAnchors) -> bool:
@@ -248,12 +275,23 @@ def _is_certificate_usable_during_ca_outage(
 
     Such a certificate is good enough while the CA is unavailable.
     """
-    info = parse_certificate(certificate)
-    if info is None or info.key_hash != key.key_hash:
-        return False
-    if any(entry.serial == info.serial for entry in view.trust.hosts.serials):
+    if (info := _parse_if_usable(certificate, key, view)) is None:
         return False
     return wall_clock_s() < compute_due_time(info.not_before, info.not_after, OVERDUE_AT)
+
+
+def _is_good_for_a_day(certificate: str, key: SSHPublicKey, view: SSHTrustView) -> bool:
+    info = _parse_if_usable(certificate, key, view)
+    return info is not None and info.not_after - wall_clock_s() > DAY_S
+
+
+def _parse_if_usable(
+    certificate: str, key: SSHPublicKey, view: SSHTrustView
+) -> SSHCertificateInfo | None:
+    info = parse_certificate(certificate)
+    if info is None or info.key_hash != key.key_hash:
+        return None
+    return None if any(entry.serial == info.serial for entry in view.trust.hosts.serials) else info
 
 
 def _make_failed_ssh_host_report(error: errors.MeshError, before: SSHHostReport) -> SSHHostReport:

@@ -27,7 +27,9 @@ from tests.workers.renewal.renewal_loop_helpers import (
     run_one_renewal_iteration,
     write_membership_file,
 )
-from workers.renewal.logic import EXITED
+from workers.renewal import job
+from workers.renewal.deployment.observer import Observer
+from workers.renewal.logic import EXITED, ProbeResult
 from workers.shared.certificates.store import CertificateStore
 
 RENEW_OWN_JOB = RenewOwnCertificate("nas", (f"nas.{DOMAIN}",), via_broker=True, primary=None)
@@ -206,3 +208,26 @@ def test_dry_run_of_an_unknown_hook_fails_with_its_name(
     (result,) = board.reported_work_results
     assert isinstance(result, WorkFailed)
     assert "no hook named copy" in result.detail
+
+
+@pytest.mark.usefixtures("certificate_store")
+@pytest.mark.parametrize("is_forced", [True, False])
+def test_futile_retries_pause_until_forced_or_near_expiry(paths, ca, monkeypatch, is_forced):
+    attempts = []
+
+    def serve_another(_observer, live, **_):
+        attempts.append(live.serial)
+        return [ProbeResult("port", "ff", live.serial)]
+
+    (paths.home / "mended").touch()
+    monkeypatch.setattr(Observer, "_probe", serve_another)
+    with WorkQueueBroker(paths, ca) as board:
+        for _ in range(5):
+            board.items.append(RENEW_OWN_JOB)
+            run_one_renewal_iteration(paths)
+        assert len(attempts) == 3
+        if not is_forced:
+            monkeypatch.setattr(job, "wall_clock_s", lambda: int((now() + 4.5 * DAY).timestamp()))
+        board.items.append(msgspec.structs.replace(RENEW_OWN_JOB, fresh=is_forced))
+        run_one_renewal_iteration(paths)
+    assert len(attempts) == 4

@@ -113,6 +113,12 @@ def has_given_up(state: State) -> bool:
     return state.health.needs_retry and state.progress.strikes >= STRIKES_MAX
 
 
+def is_paused(state: State, serial: str, now: int) -> bool:
+    """Return whether a caller with its own backoff has to skip the retry of a certificate."""
+    progress = state.progress
+    return progress.serial == serial and has_given_up(state) and not may_retry(progress, now)
+
+
 def is_past_deadline(progress: Progress, rules: Rules, now: int) -> bool:
     """Return whether the wait is over. Setting the clock back does not make it endless."""
     return abs(now - progress.reloaded_at) * 1000 >= rules.wait_ms

@@ -38,12 +38,16 @@ class SSHTarget:
         self._endpoint = _choose_endpoint(server, daemon)
         self._is_served = False
         self._problem = ""
+        self.serial = _read_serial(certificate)
         self.previous_serial = ""
         self.was_reloaded = False
 
+    def is_served(self) -> bool:
+        return sshd.serves(self._endpoint, self._certificate)
+
     def reload(self) -> Sequence[HookRun]:
         # Before OpenSSH 9.8, sshd reads the certificate for every connection.
-        self._is_served = sshd.serves(self._endpoint, self._certificate)
+        self._is_served = self.is_served()
         if not self._is_served:
             self._problem = self._try_reload()
         return ()
@@ -71,7 +75,7 @@ class SSHTarget:
         return Observation(failures, self._probe(), is_last=True, fallback=self.previous_serial)
 
     def _probe(self) -> Sequence[ProbeResult]:
-        name, serial = str(self._endpoint), _read_serial(self._certificate)
+        name, serial = str(self._endpoint), self.serial
         if not self._is_served and not self._problem:
             self._is_served = not sshd.wait_for(
                 [self._endpoint], lambda at: sshd.serves(at, self._certificate), self._wait
