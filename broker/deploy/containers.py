@@ -54,12 +54,13 @@ class State(msgspec.Struct, frozen=True, rename="pascal"):
     pid: int = 0
     started_at: datetime | None = None
     error: str = ""
+    is_oom_killed: bool = msgspec.field(default=False, name="OOMKilled")
     was_stopped: bool = False
 
     @property
     def has_crashed(self) -> bool:
-        has_failed = self.status in {"exited", "stopped"} and self.exit_code not in STOP_CODES
-        return has_failed and not self.was_stopped
+        has_failed = self.exit_code not in STOP_CODES or self.is_oom_killed
+        return self.status in {"exited", "stopped"} and has_failed and not self.was_stopped
 
 
 class Mount(msgspec.Struct, frozen=True, rename="pascal"):

@@ -174,6 +174,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         refusal: Why the CA refused a `names_only` request, which is no fault of the service.
         is_withdrawn: The CA refused a new service. It is neither maintained nor reported, and its
             files remain only to tell the user why.
+        is_paused: The worker has stopped retrying a failed deployment.
     """
 
     report: DeploymentReport
@@ -186,6 +187,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     is_refused: bool = False
     refusal: Text = ""
     is_withdrawn: bool = False
+    is_paused: bool = False
 
 
 def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:

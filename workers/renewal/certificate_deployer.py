@@ -244,7 +244,11 @@ class CertificateDeployer(msgspec.Struct, dict=True):
 
     def _begin(self, live: LiveCertificate, event: logic.HookEvent, previous: str) -> State:
         attempt = Progress(
-            serial=live.serial, not_after=live.not_after, event=event, previous=previous
+            serial=live.serial,
+            not_after=live.not_after,
+            event=event,
+            previous=previous,
+            ports=frozenset(self.policy.probe),
         )
         return machine.begin(self.state_file.read(), attempt)
 

@@ -180,3 +180,8 @@ def test_rollback_starts_only_a_container_that_exited_unasked(engine, events, er
     destination = Destination(engine.options["place"], container="db")
     containers.reload(destination, DeployRequest("wiki", {}, broken=("db",)))
     assert engine.calls == ["restart"] * has_crashed
+
+
+def test_container_that_ran_out_of_memory_has_crashed():
+    fields = {"Status": "exited", "ExitCode": 137, "OOMKilled": True}
+    assert msgspec.convert(fields, State).has_crashed

@@ -9,8 +9,10 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from broker.cli.commands.certificates.services import certs
 from broker.cli.node.certificates import read_leaf_summary
 from broker.deploy.messages import DeployResult
+from broker.deploy.service import read_status
 from broker.host import listeners
 from broker.runtime.log_events import EventName
 from tests.support.mesh.in_process_mesh import install_fake_clock
@@ -202,3 +204,43 @@ def test_stop_is_noticed_without_a_local_listener(app, monkeypatch):
         assert (app.connections, app.inspections) == (0, 0)
     app.serial, app.activity = "", "stopped"
     assert app.wait(55)[-1] == "waiting"
+
+
+def roll_back_after_a_crash(app):
+    app.add(renew=True, **OPTIONS)
+    app.serial, app.activity = "", "crashing"
+    app.wait(5)
+    app.serial, app.activity = None, "running"
+
+
+def test_outage_after_a_rollback_is_reported(app):
+    roll_back_after_a_crash(app)
+    assert set(app.wait(80)) == {"failed"}
+    serving = app.report.detail
+    app.serial, app.activity = "", "stopped"
+    assert (set(app.wait(60)), app.restarts) == ({"failed"}, 2)
+    assert app.report.detail != serving
+
+
+def test_paused_retries_are_not_promised(app):
+    roll_back_after_a_crash(app)
+    error = certs.build_incomplete_error(Mock(), "failed", read_status(app.directory, "wiki"))
+    assert "retrying" not in error.hint
+    assert "logs app" in error.detail
+
+
+def test_mistyped_port_causes_no_rollback(app):
+    app.add(renew=True, **OPTIONS)
+    app.serial = ""
+    for _ in range(2):
+        app.add(**OPTIONS | {"probes": ("tcp://127.0.0.1:8545",)})
+    assert (app.wait(160)[-1], app.live.readlink().name) == ("waiting", "v0002")
+
+
+def test_failed_renewal_does_not_hide_a_missed_revocation(app, monkeypatch):
+    app.publish_crl()
+    app.add(crl_reload=True, **OPTIONS)
+    monkeypatch.setattr(Reloader, "_send", lambda *_: DeployResult("reload", "syntax error"))
+    assert "CRL" not in app.add(crl_reload=True, renew=True, **OPTIONS)
+    app.publish_crl(77)
+    assert "CRL" in app.renew_due_and_get_error()

@@ -38,8 +38,11 @@ def begin(state: State, attempt: Progress) -> State:
         attempt = replace(
             attempt, previous=earlier.previous or attempt.previous, before=earlier.before
         )
+    unproven = frozenset() if health.is_working or health.is_partial else earlier.new_ports
+    added = attempt.ports - (earlier.ports or attempt.ports)
     progress = replace(
         attempt,
+        new_ports=(added | unproven) & attempt.ports,
         phase="reloading",
         was_served=was_served,
         attempts=earlier.attempts + 1 if is_same else 1,
@@ -154,7 +157,8 @@ def _must_roll_back(progress: Progress, seen: Observation, rules: Rules) -> bool
     faults = [probe for probe in seen.probes or () if not probe.served]
     if not any(probe.rollback_helps for probe in faults):
         return False
-    is_broken = progress.was_served and not rules.is_device
+    has_worked = progress.was_served and any(p.target not in progress.new_ports for p in faults)
+    is_broken = has_worked and not rules.is_device
     return rules.is_strict or is_broken or any(p.served_serial == seen.fallback for p in faults)
 
 
@@ -184,6 +188,11 @@ def _schedule_retry(health: Health, progress: Progress, rules: Rules, now: int) 
 def _check(state: State, seen: Observation, rules: Rules, now: int) -> State:
     """Apply a routine probe of a certificate whose deployment has a result."""
     before = state.health
+    if seen.probes and state.is_rolled_back:
+        restored = (
+            "served" if seen.has_passed or logic.is_partly_served(seen.probes) else "unserved"
+        )
+        return State(replace(before, restored=restored), state.progress)
     if seen.probes is None or (before.is_final and (before.has_fault or seen.has_passed)):
         return state
     health = _judge(state, seen, rules, now)

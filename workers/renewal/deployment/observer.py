@@ -100,7 +100,8 @@ class Observer(msgspec.Struct):
                     return None
         if all(probe.served for probe in probes):
             # A service in a crash loop answers now and then, which is no recovery.
-            has_crashed = state.health.state == "failed" and state.progress.phase == "done"
+            is_current = state.progress.phase == "done" and not state.is_rolled_back
+            has_crashed = is_current and state.health.state == "failed"
             return Observation(probes=probes, unit=self._inspect() if has_crashed else "unknown")
         if unit is None and state.progress.is_pending and not self._is_at_deadline(state):
             return Observation(probes=probes)

@@ -26,7 +26,7 @@ def get_check_interval_ms(state: State, rules: Rules, now: int, uptime_ms: int) 
         return None
     if progress.phase == "waiting":
         return min(waited_ms // 4, UNIT_INTERVAL_MS)
-    if health.is_final and health.has_fault:
+    if health.is_final and health.has_fault and (rules.is_strict or not state.is_rolled_back):
         return None
     if rules.is_device:
         usual_ms = DEVICE_RETRY_MS if health.has_fault else DEVICE_CHECK_INTERVAL_MS

@@ -25,6 +25,7 @@ class Health(msgspec.Struct, frozen=True):
         is_final: A hook failed or the deployment was rolled back, which no passing probe undoes.
         is_partial: The service has loaded the certificate, but some clients get another.
         is_unverified: The ports show no fault, and `detail` says what they could not confirm.
+        restored: What the ports have done with the certificate that a rollback restored.
     """
 
     serial: Hex = ""
@@ -37,6 +38,7 @@ class Health(msgspec.Struct, frozen=True):
     is_final: bool = False
     is_partial: bool = False
     is_unverified: bool = False
+    restored: Literal["unknown", "served", "unserved"] = "unknown"
 
     @property
     def is_working(self) -> bool:
@@ -67,6 +69,8 @@ class Progress(msgspec.Struct, frozen=True):
         attempts: How often the certificate was deployed. The backoff grows with it.
         strikes: How much those attempts have disturbed the service in vain.
         retry_at: When to deploy it again, or None for not at all.
+        ports: The probe targets.
+        new_ports: Those that have not worked since they were added, and so cannot be broken.
     """
 
     phase: Phase = "done"
@@ -81,6 +85,8 @@ class Progress(msgspec.Struct, frozen=True):
     attempts: Count = 0
     strikes: Count = 0
     retry_at: int | None = None
+    ports: frozenset[str] = frozenset()
+    new_ports: frozenset[str] = frozenset()
 
     @property
     def is_pending(self) -> bool:
@@ -93,6 +99,10 @@ class State(msgspec.Struct, frozen=True):
 
     health: Health = Health()
     progress: Progress = Progress()
+
+    @property
+    def is_rolled_back(self) -> bool:
+        return self.progress.phase == "done" and self.health.serial != self.progress.serial
 
 
 class Observation(msgspec.Struct, frozen=True):

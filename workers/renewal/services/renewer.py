@@ -44,6 +44,7 @@ TRUST_CHECK_MS = 3_600_000
 """A fallback. A change of the node's CA or CRL file is noticed at once."""
 APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
+OLD_CRL = "it lacks the current CRL, so it may admit revoked clients"
 NO_CRL = "it may admit revoked clients, because it gets no CRL until it has a new certificate"
 
 
@@ -99,6 +100,7 @@ class ServiceRenewer:
         self._pending = kind if deploys else _Request.NONE
         self._issuance = Issuance(node, config, self._deployer, self._status)
         self._revoked_serial = self._missing_container = ""
+        self._misses_revocations = False
         self._approval_polls = 0
         self._copies_stamp = self._status.copies_stamp
         self._renewal, self._trust, self._check = Task(), Task(), Task()
@@ -339,6 +341,7 @@ class ServiceRenewer:
                     self._trust.step = logic.find_failed_step(failures, ())
                     failure = logic.describe_hook_failures(failures)
                     self._trust.error = f"the service lacks the current CRL: {failure}"
+                    self._misses_revocations = self._hooks.has_missed_revocations()
                 self._copies_stamp = self._stamp_copies()
         if self._trust.error:
             self._trust.back_off(self._policy)
@@ -383,6 +386,7 @@ class ServiceRenewer:
             isinstance(self._issuance.names_error, REFUSALS),
             self._issuance.refusal,
             self._issuance.is_withdrawn,
+            machine.has_given_up(self._state),
         )
         before, report = self._status, status.report
         if (status == before and self.unsaved_report is None) or not self._is_configured():
@@ -400,13 +404,12 @@ class ServiceRenewer:
         """Yield what is wrong. The first fault decides the state of the service."""
         if self._trust.error and (record is None or record.state != "failed"):
             yield reports.Fault("failed", self._trust.step, self._trust.error)
+        elif self._trust.error and self._misses_revocations:  # the record has the same cause
+            yield reports.Fault("failed", self._trust.step, OLD_CRL)
         if record is not None and record.detail and not record.is_working:
             is_down, step = record.state == "installed", record.step or "reload"
-            detail = record.detail
-            if record.in_use and machine.has_given_up(self._state):
-                detail += (
-                    f"; retries are paused, so fix that and run certmesh cert renew {self._label}"
-                )
+            is_paused = machine.has_given_up(self._state)
+            detail = reports.describe_failure(self._config, record, is_paused=is_paused)
             yield reports.Fault("waiting" if is_down else record.state, step, detail, is_down)
         hooks = self._hooks
         crl_fault = reports.Fault("failed", "reload", self._sites.fault, fails_crl_test=True)

@@ -21,6 +21,12 @@ from workers.renewal import logic
 from workers.renewal.deployment.records import Health
 from workers.shared.certificates.store import CertificateStore
 
+_RESTORED = {
+    "unknown": "",
+    "served": "it serves the previous certificate again; with the new one, ",
+    "unserved": "it does not serve the previous certificate either; with the new one, ",
+}
+
 
 class Fault(msgspec.Struct, frozen=True):
     """Something that needs attention, and the state that it puts the service in."""
@@ -71,6 +77,16 @@ def build(
         is_down=first.is_down,
         fails_crl_test=first.fails_crl_test,
     )
+
+
+def describe_failure(config: ServiceCertificateConfig, record: Health, *, is_paused: bool) -> str:
+    """Describe a failed deployment, beginning with what clients get now."""
+    text = _RESTORED[record.restored] + record.detail
+    if config.container and record.state == "failed" and record.step == "probe":
+        text += f"; see {Path(config.engine).name} logs {config.container}"
+    if record.in_use and is_paused:
+        text += f"; retries are paused, so fix that and run certmesh cert renew {config.label}"
+    return text
 
 
 def _add_stored_certificates(

@@ -214,6 +214,8 @@ def build_incomplete_error(
     detail = (status and status.report.detail) or "no response from the node yet"
     if status is not None and status.awaits_approval:
         hint = "after the approval, this host finishes by itself; check with"
+    elif status is not None and status.is_paused:
+        hint = "find the cause in the service's log, fix it and repeat this command; check with"
     else:
         hint = "this host keeps retrying; check progress with"
     if status is not None and status.hint:
