@@ -244,3 +244,13 @@ def test_failed_renewal_does_not_hide_a_missed_revocation(app, monkeypatch):
     assert "CRL" not in app.add(crl_reload=True, renew=True, **OPTIONS)
     app.publish_crl(77)
     assert "CRL" in app.renew_due_and_get_error()
+
+
+@pytest.mark.parametrize(("silent_s", "expected"), [(110, ("served", 1)), (150, ("stale", 2))])
+def test_restart_just_before_the_deadline_gets_a_full_wait(app, silent_s, expected):
+    app.add(renew=True, **OPTIONS)
+    app.wait(110)
+    app.serial = ""
+    app.wait(silent_s)
+    app.serial = None
+    assert (app.wait(60)[-1], app.restarts) == expected

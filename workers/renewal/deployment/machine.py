@@ -131,7 +131,9 @@ def _watch(state: State, seen: Observation, rules: Rules, now: int) -> State:
     progress = state.progress
     is_over = seen.probes is not None and is_past_deadline(progress, rules, now)
     if is_over and seen.is_silent and seen.unit == "running":
-        return _fail(state, seen, rules, now)
+        # Someone may have restarted it just now, and that start may take as long as ours.
+        is_hung = abs(now - progress.reloaded_at) * 1000 >= 2 * rules.wait_ms
+        return _fail(state, seen, rules, now) if is_hung else _check(state, seen, rules, now)
     if is_over or seen.unit == "stopped":
         state = State(state.health, replace(progress, phase="done"))
     return _check(state, seen, rules, now)
