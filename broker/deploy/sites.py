@@ -53,6 +53,7 @@ class Site(msgspec.Struct, frozen=True):
         is_probed: The service's certificate and probes still have this name and port.
         address: The probe target that gave the result.
         stale_at: From this time on, the next test is overdue and a pass no longer counts.
+        is_only_stated: `--require-crl-test` requires it, and it has yet to refuse a revoked client.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Site(msgspec.Struct, frozen=True):
     address: str = ""
     tested_at: int = 0
     stale_at: int = 0
+    is_only_stated: bool = False
 
     @property
     def label(self) -> str:

@@ -2,10 +2,12 @@
 
 from contextlib import nullcontext
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import click
 import pytest
 
+from broker.cli.commands.certificates.services import output
 from broker.cli.commands.certificates.services.changes import require_known_sites
 from broker.deploy.service import ServiceCertificateConfig
 from broker.deploy.sites import Site
@@ -57,3 +59,22 @@ def test_site_that_is_gone_can_be_reset_while_its_port_is_required():
     )
     require_known_sites(config, config, None, [Site("gone.lan", 443)])
     require_known_sites(config, config, SimpleNamespace(names=("gone.lan",)), (), ("gone.lan",))
+
+
+def test_port_can_be_reset_apart_from_one_required_site():
+    config = ServiceCertificateConfig(
+        "web",
+        names=("vault.lan", "www.lan"),
+        probes=("tcp://127.0.0.1:443",),
+        reset_crl_test=("443",),
+        require_crl_test=("vault.lan:443",),
+    )
+    require_known_sites(config, config, None)
+
+
+@pytest.mark.parametrize(("arguments", "notes"), [([], 1), (["--probe=none"], 0)])
+def test_probe_is_advised_unless_it_was_declined(arguments, notes):
+    ctx, config = MagicMock(), ServiceCertificateConfig("web", unit="nginx")
+    with click.Command("add", params=[click.Option(["--probe"])]).make_context("add", arguments):
+        output.print_result(ctx, MagicMock(), config, MagicMock(), MagicMock(), is_new=True)
+    assert ctx.screen.print_note.call_count == notes

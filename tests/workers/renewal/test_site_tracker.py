@@ -318,3 +318,12 @@ def test_mariadb_site_is_skipped_unless_it_is_required(service, sites):
     assert (service.show(), sites.connections) == ([(False, "skipped")], [])
     service.add(probes=probes, require_crl_test=("3306",))
     assert service.show() == [(True, "enforced")]
+
+
+def test_narrower_requirement_frees_only_sites_that_never_passed(service, sites):
+    names, sites.behaviors["c.lan"] = ("a.lan", "b.lan", "c.lan"), "public"
+    assert service.add(names=names, require_crl_test=("8443",))
+    assert service.add(names=names)
+    sites.default = "public"
+    service.add(names=names, require_crl_test=("a.lan:8443",))
+    assert [is_required for is_required, _ in service.show()] == [True, True, False]

@@ -146,9 +146,11 @@ def record(site: Site, seen: Observation) -> Site:
     """Apply a test. Refusing a revoked client sets the requirement, and silence ends no fault."""
     if seen.result == "unreachable" and site.has_fault:
         return site
+    reads_crl = seen.result in _READS_CRL or seen.has_passing_path
     return replace(
         site,
-        is_required=site.is_required or seen.result in _READS_CRL or seen.has_passing_path,
+        is_required=site.is_required or reads_crl,
+        is_only_stated=site.is_only_stated and not reads_crl,
         result=seen.result,
         address=seen.address,
         tested_at=seen.at,
@@ -176,15 +178,20 @@ def reconcile(
     stored: Iterable[Site], probed: Iterable[Site], required: Collection[str]
 ) -> list[Site]:
     """Return a record for each probed site, and for each required one that is no longer probed."""
-    known = {site.label: site for site in stored}
+    known = {site.label: site for site in stored if not _is_superseded(site, required)}
     current = []
     for new in probed:
         site = known.pop(new.label, new)
         if site.is_among(required) and not site.is_required:
-            site = replace(new, is_required=True)
+            site = replace(new, is_required=True, is_only_stated=True)
         current.append(replace(site, is_probed=True))
     gone = (replace(invalidate(s), is_probed=False) for s in known.values() if s.is_required)
     return [*current, *gone]
+
+
+def _is_superseded(site: Site, required: Collection[str]) -> bool:
+    """Return whether another `--require-crl-test` has replaced the site's only requirement."""
+    return site.is_only_stated and bool(required) and not site.is_among(required)
 
 
 def reset(sites: Iterable[Site], chosen: Collection[str]) -> list[Site]:
@@ -199,7 +206,7 @@ def describe_faults(sites: Sequence[Site]) -> str:
         options = " ".join(f"--reset-crl-test {label}" for label in gone)
         texts.append(
             f"{gone[0]} must refuse revoked clients, but can no longer be tested; repeat your "
-            f"`cert add` with that name and --probe, or, if the site is gone, once with {options}"
+            f"`cert add` with that name and --probe, or, to stop testing it, once with {options}"
         )
     return "; ".join(texts)
 

@@ -54,12 +54,8 @@ def require_known_sites(
         raise click.UsageError(
             f"--require-crl-test takes at most {REQUIRED_SITES_MAX} sites; name a whole port"
         )
-    for site in _list_sites(config.probes, [name for name in names if name not in removed]):
-        if site.is_among(config.require_crl_test) and site.is_among(config.reset_crl_test):
-            raise click.UsageError(
-                f"--require-crl-test and --reset-crl-test both apply to {site.label}; omit one, or "
-                "give each site as NAME:PORT"
-            )
+    kept = _list_sites(config.probes, [name for name in names if name not in removed])
+    _require_effective_resets(config, kept, recorded)
     current = _list_choices(_list_sites(config.probes, names))
     former = _list_choices([*_list_sites(previous.probes if previous else (), names), *recorded])
     for option, given, sites in (
@@ -70,6 +66,20 @@ def require_known_sites(
             advice = f"choose from {', '.join(sorted(sites))}" if sites else "it has no --probe"
             raise click.UsageError(
                 f"{option}: {config.label} has no site {min(unknown)!r}; {advice}"
+            )
+
+
+def _require_effective_resets(
+    config: ServiceCertificateConfig, kept: Sequence[Site], recorded: Sequence[Site]
+) -> None:
+    """The worker resets first, so a requirement wins where both options mean a site."""
+    required = {site.label for site in kept if site.is_among(config.require_crl_test)}
+    for reset in config.reset_crl_test:
+        meant = {site.label for site in (*kept, *recorded) if site.is_among([reset])}
+        if meant and meant <= required:
+            raise click.UsageError(
+                f"--require-crl-test undoes --reset-crl-test {reset}; omit one, or require the "
+                "other sites as NAME:PORT"
             )
 
 
@@ -95,7 +105,7 @@ def confirm_omissions(
         if previous.probes:
             defaults = replace(defaults, probe_wait_ms=RESTART_WAIT.ms)
     old, new, default = (_format_options(each, ()) for each in (previous, config, defaults))
-    given = _list_given_options() | {"--name", "--require-crl-test"}  # these two persist
+    given = list_given_options() | {"--name", "--require-crl-test"}  # these two persist
     if given & {"--reload", "--restart"}:  # one replaces the other
         given |= {"--reload", "--restart"}
     if "--probe" in given and not config.probes:
@@ -112,7 +122,7 @@ def confirm_omissions(
             ctx.confirm("Drop these options?")
 
 
-def _list_given_options() -> set[str]:
+def list_given_options() -> set[str]:
     context = click.get_current_context()
     return {
         parameter.opts[0] if isinstance(parameter, click.Option) else parameter.opts[0].upper()
@@ -128,7 +138,7 @@ def keep_probes(
     """Go on probing a service whose deployment ends, so that its stale certificate is noticed."""
     if previous is None or config.probes or config.place or config.has_reload or not previous.place:
         return config
-    if "--probe" in _list_given_options():  # as `none`
+    if "--probe" in list_given_options():  # as `none`
         return config
     return replace(config, probes=previous.probes, probe_interval_ms=previous.probe_interval_ms)
 
@@ -140,6 +150,8 @@ def list_changes(
     names_after: Sequence[str],
 ) -> list[str]:
     """Return one line for each option whose value differs."""
+    if not after.reset_crl_test:  # an omitted requirement persists
+        after = replace(after, require_crl_test=after.require_crl_test or before.require_crl_test)
     old, new = _format_options(before, names_before), _format_options(after, names_after)
     return [
         f"{key}: {old[key] or 'none'} -> {new[key] or 'none'}"

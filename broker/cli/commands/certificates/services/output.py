@@ -3,7 +3,7 @@
 import shlex
 from collections.abc import Iterable
 
-from broker.cli.commands.certificates.services import certs, destination, presets
+from broker.cli.commands.certificates.services import certs, changes, destination, presets
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.service import unit_warnings
@@ -57,8 +57,12 @@ def print_result(
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
         if remark := read_last_deployment_result(service.path).detail:
             ctx.screen.print_note(remark)
-    elif config.destination.has_reload and not config.probes:
+    elif config.destination.has_reload and not config.probes and not _is_probe_given():
         ctx.screen.print_note("to check that the service really serves it, add --probe PORT")
+
+
+def _is_probe_given() -> bool:
+    return "--probe" in changes.list_given_options()  # also as `none`
 
 
 def warn_about_ineffective_options(
