@@ -20,6 +20,22 @@ _LIFECYCLE_SETTING = re.compile(
 For a second unit, systemd would reset the owners in the node's directories, or remove them.
 """
 
+_RUN_IN_UNIT = """
+directory=$(mktemp -d /run/certmesh.XXXXXXXX) || exit
+unit=${directory##*/}.service
+trap '{ systemctl stop "$unit"; systemctl reset-failed "$unit"; } 2>/dev/null
+    rm -r "$directory"' EXIT
+trap 'exit 130' HUP INT TERM
+systemd-run --quiet --unit="$unit" --service-type=oneshot \\
+    -p "StandardOutput=file:$directory/out" -p "StandardError=file:$directory/err" "$@"
+started=$?
+cat "$directory/out"
+cat "$directory/err" >&2
+status=$(systemctl show --property=ExecMainStatus --value "$unit")
+exit $((status ? status : started))
+"""
+"""Does the work of `systemd-run --wait --pipe`, which needs the system bus."""
+
 
 def is_hidden(path: Path) -> bool:
     """Return whether the unit's default sandboxing hides `path` from the node."""
@@ -44,7 +60,7 @@ def build_command_prefix(unit: SystemdUnit) -> list[str]:
         for setting in _iter_service_settings(text)
         if not _LIFECYCLE_SETTING.match(setting)
     ]
-    return ["systemd-run", "--quiet", "--wait", "--pipe", "--collect", *properties, "--"]
+    return ["/bin/sh", "-c", _RUN_IN_UNIT, "sh", *properties, "--"]
 
 
 def _iter_service_settings(text: str) -> Iterator[str]:
