@@ -35,7 +35,7 @@ def instruct(tmp_path, bound):  # noqa: ARG001 (hides this machine's ports)
             (tmp_path / "main").write_text(INCLUDES.get(program, site))
         preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
         config = ServiceCertificateConfig("web", place="/tls", probes=(f"tcp://127.0.0.1:{port}",))
-        return preset.build_instructions(config, [name])
+        return preset.build_instructions(config, name.split())
 
     return build
 
@@ -302,3 +302,8 @@ def test_apache_sample_joins_only_sites_that_keep_their_clients(
     site = "<VirtualHost *:443>\nServerName old.lan\nSSLEngine on\n</VirtualHost>"
     site = f"<IfModule mod_ssl.c>\n{site}\n</IfModule>".replace(*change)
     assert bool(instruct_beside("apache", {"sites-enabled/000.conf": site}).setup) == has_sample
+
+
+def test_advice_says_which_name_already_has_a_site(instruct):
+    advice = instruct("nginx", "server_name vault.lan;", name="new.lan vault.lan").advice
+    assert "vault.lan" in advice.partition("old.conf")[0]

@@ -71,7 +71,7 @@ def test_one_wrong_path_is_reported_but_causes_no_reload_or_rollback(server, hom
     server.is_wrong = lambda *asked: asked == path
     assert server.check(6)[-1] == "stale"
     before = server.harness.report
-    assert all(part in before.detail for part in path)
+    assert all(part in before.detail for part in (*path, "configure"))
     assert server.check(3, 8 * DAY_S) == ["stale"] * 3
     assert server.harness.report.not_after > before.not_after
     assert read_events(home) == ["issued", "renewed"]

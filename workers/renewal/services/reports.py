@@ -82,6 +82,8 @@ def build(
 def describe_failure(config: ServiceCertificateConfig, record: Health, *, is_paused: bool) -> str:
     """Describe a failed deployment, beginning with what clients get now."""
     text = _RESTORED[record.restored] + record.detail
+    if record.is_partial:
+        text += "; configure the server to use these files for that name and address too"
     if config.container and record.state == "failed" and record.step == "probe":
         text += f"; see {Path(config.engine).name} logs {config.container}"
     if record.in_use and is_paused:

@@ -168,9 +168,10 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if sample in placeholders:  # the new sample replaces it
             files = [file for file in files if file.path != sample]
         patterns = {
-            "It already has a site for this name": server_config.build_name_pattern(names),
-            "It already uses this directory": re.escape(f"{config.place}/"),
+            f"It already has a site for {name}": server_config.build_name_pattern([name])
+            for name in names
         }
+        patterns["It already uses this directory"] = re.escape(f"{config.place}/")
         for finding, pattern in patterns.items():
             if location := server_config.locate(files, pattern):
                 return f"{finding}, in {location}"
