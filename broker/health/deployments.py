@@ -309,31 +309,7 @@ def _describe_service(
         "expired" if is_expired else deployments.judge_report(report)
     )
     problem = _describe_service_problem(report, now)
-    label = shlex.quote(report.label)
-    command = "list" if state == "waiting" else f"renew {label}"
-    hint = f"certmesh cert {command}, on {host}"
-    if state == "stale":
-        files = report.place or "the service's files"
-        hint = f"on {host}, check that the server reads {files}, then run certmesh cert {command}"
-    if state == "waiting" and deployments.is_service_down(report):
-        hint = (
-            f"start it on {host}, or look in its log if it is running; if its port has changed, "
-            "repeat your `cert add` command with the new --probe"
-        )
-    if report.fails_crl_test and not is_expired:
-        hint = (
-            f"look in the server's log on {host}, make it verify clients with ca.pem and "
-            f"{report.place}/crl.pem, and reload it; if revocations do not reload it, repeat your "
-            "`cert add` command with --crl-reload; if you turned the check off on purpose, repeat "
-            "it once with --reset-crl-test NAME:PORT; if it uses OCSP, check that its responder "
-            "can reach the primary"
-        )
-    if is_new and report.step == "probe" and not is_expired:
-        # Not a command to paste, because `cert add` without its options would change the service.
-        hint = (
-            f"configure and reload the server on {host}; to see its settings again, repeat your "
-            f"`cert add {label}` command with the same options"
-        )
+    hint = _suggest_service_remedy(host, report, state, is_new=is_new)
     return deployments.Deployment(
         host=host,
         kind="service",
@@ -349,6 +325,50 @@ def _describe_service(
         if problem
         else "",
         hint=truncate(hint, TEXT_LENGTH_MAX) if problem else "",
+    )
+
+
+def _suggest_service_remedy(
+    host: str,
+    report: deployments.DeploymentReport,
+    state: deployments.DeploymentState,
+    *,
+    is_new: bool,
+) -> str:
+    label = shlex.quote(report.label)
+    renewal = f"certmesh cert renew {label}"
+    if state == "expired":
+        return f"{renewal}, on {host}"
+    if is_new and report.step == "probe":
+        # Not a command to paste, because `cert add` without its options would change the service.
+        return (
+            f"configure and reload the server on {host}; to see its settings again, repeat your "
+            f"`cert add {label}` command with the same options"
+        )
+    if report.fails_crl_test:
+        return _suggest_crl_remedy(host, report)
+    if state == "stale":
+        files = report.place or "the service's files"
+        return f"on {host}, check that each name has a site that reads {files}, then run {renewal}"
+    if state != "waiting":
+        return f"{renewal}, on {host}"
+    if deployments.is_service_down(report):
+        return (
+            f"start it on {host}, or look in its log if it is running; if its port has changed, "
+            "repeat your `cert add` command with the new --probe"
+        )
+    return f"certmesh cert list, on {host}"
+
+
+def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport) -> str:
+    if not report.probes:
+        return f"on {host}, repeat your `cert add` command with --probe or --reset-crl-test"
+    return (
+        f"look in the server's log on {host}, make it verify clients with ca.pem and "
+        f"{report.place}/crl.pem, and reload it; if revocations do not reload it, repeat your "
+        "`cert add` command with --crl-reload; if you turned the check off on purpose, repeat "
+        "it once with --reset-crl-test NAME:PORT; if it uses OCSP, check that its responder "
+        "can reach the primary"
     )
 
 

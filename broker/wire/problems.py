@@ -136,7 +136,7 @@ class ProblemCode(StrEnum):
     CHECK_OUTDATED = "check.outdated"
     """A node that runs the revocation check lacks the new CRL, or is offline."""
     CHECK_UNVERIFIED = "check.unverified"
-    """A site in `check.sites` fails, or refuses a revoked certificate without asking the check."""
+    """A site in `check.sites` is silent, fails, or refuses a revoked client without the check."""
 
     CLOCK_SKEWED = "clock.skewed"
     """This machine's clock may be wrong."""

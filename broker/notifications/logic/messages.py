@@ -49,8 +49,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="{host} rolled back its renewal because a hook or probe failed",
             many="a hook or probe has failed for {count} certificates",
-            impact="Services keep the previous certificate until it expires, and may admit revoked "
-            "clients.",
+            impact="Until it is fixed, a service may admit revoked clients or miss its renewals.",
             hint="on {host}: certmesh hook log",
         ),
         "served.mismatch": AlertText(

@@ -662,10 +662,15 @@ def test_open_alert_is_sent_once_the_rate_limit_allows(mesh: InProcessMesh) -> N
 def test_remedy_for_admitting_revoked_clients_names_the_crl(mesh: InProcessMesh) -> None:
     detail = "tcp://localhost:443 admits revoked clients"
     failed = replace(issue(mesh), verdict="failed", step="reload", detail=detail, place="/srv/tls")
-    report(mesh, replace(failed, fails_crl_test=True))
+    report(mesh, replace(failed, fails_crl_test=True, probes=("tcp://localhost:443",)))
     [problem] = (p for p in get_status(mesh.primary()).problems if p.code == "service.failed")
     assert "/srv/tls/crl.pem" in problem.remedy
     assert "--reset-crl-test" in problem.remedy
+
+    report(mesh, replace(failed, fails_crl_test=True, probes=()))
+    [problem] = (p for p in get_status(mesh.primary()).problems if p.code == "service.failed")
+    assert "--probe" in problem.remedy
+    assert "crl.pem" not in problem.remedy
 
 
 @pytest.mark.parametrize("host", ["atlas", "birch", "nas"], ids=["primary", "standby", "member"])
