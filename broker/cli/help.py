@@ -9,6 +9,8 @@ from collections.abc import Mapping, Sequence
 
 import click
 
+from broker.display import renamed_commands
+
 ADVANCED: Mapping[str, str] = {
     "": "acme hook enrollment peers drill review worker open events audit token bugreport "
     "service reload sync ps ledger completion version "
@@ -23,7 +25,7 @@ ADVANCED: Mapping[str, str] = {
     "config": "path init schema",
     "hook": "allow",
     "hook add": "--event --timeout --retries",
-    "member": "reach",
+    "host": "reach",
     "standby": "sync",
 }
 """The rarely needed subcommands or options of each command."""
@@ -123,8 +125,8 @@ GUESSED_COMMANDS: Mapping[str, str] = {
     "cert issue": "use certmesh cert add for a local service, or certmesh guest make for a device",
     "cert sign": "use certmesh guest sign",
     "config get": "use certmesh config show",
-    "guest renew": "run certmesh guest make or guest sign again with the same DEVICE, which keeps "
-    "its names; ACME clients and services renew automatically",
+    "guest renew": "run certmesh guest make or guest sign again with the same DEVICE, which "
+    "keeps its names; ACME clients and services renew automatically",
     "guest remove": "use certmesh guest revoke",
     "member remove": "use certmesh member revoke, or run certmesh leave on that host",
     "member add": "use certmesh invite create",
@@ -146,8 +148,8 @@ def build_unknown_command_error(
 
 
 def get_command_words(ctx: click.Context) -> str:
-    """Return the words between `certmesh` and the command's arguments."""
-    return ctx.command_path.partition(" ")[2]
+    """Return the words between `certmesh` and the command's arguments, as help spells them."""
+    return renamed_commands.to_current(ctx.command_path.partition(" ")[2])
 
 
 def write_examples(ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -12,6 +12,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from broker.cli.help import build_unknown_command_error
+from broker.display import renamed_commands
 
 
 class LazyGroup(click.Group):
@@ -28,7 +29,8 @@ class LazyGroup(click.Group):
         return [*self.lazy, *super().list_commands(ctx)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # type: ignore[explicit-override]  # typing.override is 3.12
-        """Import and return one command."""
+        """Import and return one command, by its current or former name."""
+        cmd_name = renamed_commands.CURRENT_NAMES.get(cmd_name, cmd_name)
         if cmd_name not in self.lazy:
             return super().get_command(ctx, cmd_name)
         module, _, attribute = self.lazy[cmd_name][0].partition(":")

@@ -28,7 +28,7 @@ _COMMANDS_BY_TASK = {
             "certificates.cert:cert",
             "Manage the certificates of this host and its services.",
         ),
-        "guest": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
+        "device": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
         "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
         "login": ("certificates.login:login", "Let people sign in for short-lived certificates."),
         "approval": (
@@ -41,7 +41,7 @@ _COMMANDS_BY_TASK = {
     "Hosts": {
         "invite": ("members.invite:invite", "Create, list and revoke invites."),
         "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
-        "member": ("members.member:member", "List, revoke, reinstate or rename hosts."),
+        "host": ("members.member:member", "List, revoke, reinstate or rename hosts."),
         "leave": ("node.leave:leave", "Leave the mesh and delete this host's private key."),
         "enrollment": (
             "members.enrollment:enrollment",

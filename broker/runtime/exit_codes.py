@@ -19,7 +19,7 @@ class Exit(IntEnum):
     LOCKED = 5
     """The CA is locked."""
     NO_MESH = 6
-    """This host has no mesh, or is not a member."""
+    """This host has no mesh, or is not enrolled."""
     REFUSED = 7
     """Rejected: policy violation, bad credential, revoked host, closed enrollment or denial."""
     WAITING = 8

@@ -13,6 +13,7 @@ from broker.core.handler import handler
 from broker.enrollment import tokens
 from broker.guests import lookup
 from broker.ledger.ledger import Ledger
+from broker.ledger.rows import GuestRow
 from broker.login import blocks, logic
 from broker.node import former_primaries
 from broker.roster import sessions
@@ -120,6 +121,14 @@ def _is_server(ledger: Ledger, access: wire.Access) -> bool:
     return access.what == "host" or (guest is not None and guest.use == "server")
 
 
+def _describe_guest(ledger: Ledger, guest: GuestRow) -> wire.Access:
+    if not guest.owner:
+        # `login revoke` of 0.4.0 recognizes a device by this former name of the command.
+        return _describe("device", guest.label, "guest revoke")
+    command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
+    return wire.Access("service", guest.label, command)
+
+
 def _iter_holders(ledger: Ledger, name: str) -> Iterator[wire.Access]:
     for _, host in ledger.list_active_member_ids_and_hosts():
         member = ledger.member_by_host(host) if wire.has_word(host, name) else None
@@ -127,8 +136,7 @@ def _iter_holders(ledger: Ledger, name: str) -> Iterator[wire.Access]:
             yield _describe("host", host, "member revoke")
     for guest in ledger.search_active_guests(name):  # its dashboard grants end with it
         if guest.label == name or (guest.use == "client" and _resembles(guest.label, name)):
-            command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
-            yield wire.Access("service" if guest.owner else "device", guest.label, command)
+            yield _describe_guest(ledger, guest)
     # A key outlives its certificates, because it may also be in authorized_keys.
     keys = ((row.label, row.key_hash) for row in ledger.search_ssh_user_certificates(name))
     for label, key_hash in dict.fromkeys(keys):

@@ -30,7 +30,7 @@ SCHEMAS = build_json_output_schema()["$defs"]
     [each for each in COMMANDS if each not in ACTIONS and each.split()[-1] not in READING_VERBS],
 )
 def test_idempotent_command_always_reports_changed(command: str) -> None:
-    name = command.replace(" ", "-")
+    name = command.replace("host ", "member ").replace("device ", "guest ").replace(" ", "-")
     schema = SCHEMAS.get(name) or SCHEMAS[name.rpartition("-")[0]]
     assert "changed" in schema["required"], "add it to the output, or list the command in ACTIONS"
 

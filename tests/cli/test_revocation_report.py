@@ -238,7 +238,7 @@ def test_suggested_commands_end_all_other_access(
 
     commands = run("guest revoke alice")
     assert commands == [
-        "guest revoke tablet-alice",
+        "guest revoke tablet-alice",  # JSON keeps the former name
         "ssh revoke alice",
         "token revoke alice",
         "login block sub_alice",
@@ -247,7 +247,7 @@ def test_suggested_commands_end_all_other_access(
         commands[1:],
         commands[2:],
         commands[3:],
-        ["guest revoke phone"],
+        ["guest revoke phone"],  # JSON keeps the former name
     ]
 
 

@@ -17,7 +17,7 @@ SUCCESS_CODES = (Exit.OK, Exit.ATTENTION)
 """`status` exits with ATTENTION while a host is down."""
 
 _RETRIED = re.compile(
-    r"sudo (curl |certmesh (status|standby list|member reach|cert list|approval approve))"
+    r"sudo (curl |certmesh (status|standby list|(host|member) reach|cert list|approval approve))"
 )
 """Commands that show the effect of an earlier one, and are safe to repeat."""
 _WAITS = re.compile(r"sudo certmesh (up$|cert add )")

@@ -13,6 +13,7 @@ from broker.cli.commands import checking_nodes
 from broker.cli.context import CLIContext
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.display import renamed_commands
 from broker.display.formatting import format_count, format_date
 from broker.errors import MeshError, NotFoundError
 from broker.text import abbreviate_list
@@ -101,7 +102,7 @@ def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
     command = (
         f", run on {access.host}: certmesh {access.command}"
         if access.host
-        else f": {ctx.format_command(access.command)}"
+        else f": {ctx.format_command(renamed_commands.to_current(access.command))}"
     )
     ctx.screen.report(
         ProblemCode.ACCESS_REMAINS,

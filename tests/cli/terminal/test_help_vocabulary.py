@@ -7,7 +7,8 @@ from tests.cli.command_tree import walk_commands
 
 COMMAND = re.compile(r"`[^`]*`|certmesh \w+")
 RETIRED = re.compile(
-    r"\b(?:guests?|(?<!key )holders?|deployments?|recovery secret|(?:CA|other|another) nodes?)\b",
+    r"\b(?:guests?|members?(?!:)|(?<!key )holders?|deployments?|"
+    r"recovery secret|(?:CA|other|another) nodes?)\b",
     re.IGNORECASE,
 )
 
@@ -18,4 +19,5 @@ def test_help_uses_no_retired_noun() -> None:
         texts = [getattr(p, field, "") for p in command.params for field in ("help", "metavar")]
         prose = " ".join(" ".join(filter(None, (command.help, *texts))).split())
         found += [(" ".join(words), noun) for noun in RETIRED.findall(COMMAND.sub("", prose))]
-    assert set(found) <= {("doctor", "deployments")}  # the released name of a check
+    # These are the released names of a check and of a role.
+    assert set(found) <= {("doctor", "deployments"), ("host list", "member")}

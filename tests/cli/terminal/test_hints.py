@@ -26,7 +26,7 @@ def under_sudo(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_every_command_is_recognized() -> None:
-    assert set(hints.COMMAND_NAMES.split("|")) == set(COMMANDS) - {"demo"}
+    assert set(hints.COMMAND_NAMES.split("|")) == {*COMMANDS, "member", "guest"} - {"demo"}
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ from broker.wire.ssh import NAME_PATTERN, RevokeSSHUser
 from broker.wire.tokens import RevokeToken
 
 _GROUPS = frozenset({"login", "ssh", "guest", "token"})
-"""The command groups that manage the access that ends here."""
+"""The command groups that manage the access that ends here, as `Access.command` names them."""
 _LOST_SSH_USER, _LOST_DEVICE = "unrecorded SSH user", "unrecorded device"
 _VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
 """Every run asks all of these, because an earlier command may have ended part of the access."""

@@ -41,7 +41,7 @@ def page(
 ) -> int:
     """Show or enable the page where phones and laptops get the root certificate.
 
-    On a key holder, a change applies to every key holder. A plain member can serve the page too.
+    On a key holder, a change applies to every key holder. Any other host can serve the page too.
     It uses plain HTTP, so compare the fingerprint that the device shows with the one printed here.
     With --enable, key holders also answer OCSP at /ocsp. Exits with status 3 if the page is on but
     not being served.

@@ -84,7 +84,7 @@ _short_chain_option = click.option(
 _output_option = click.option("-o", "--output", default="", metavar="FILE", help="Output file.")
 
 
-@click.group(cls=CommandGroup, commands=(invite, probe, revoke))
+@click.group("device", cls=CommandGroup, commands=(invite, probe, revoke))
 def guest() -> None:
     """Manage certificates for devices and ACME clients.
 

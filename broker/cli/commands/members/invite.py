@@ -67,7 +67,7 @@ def invite() -> None:
 @click.option(
     "--rejoin",
     is_flag=True,
-    help="Re-enroll HOST if it is already a member, such as after disk loss. With --uses, only a "
+    help="Re-enroll HOST if it has already joined, such as after disk loss. With --uses, only a "
     "host that this invite enrolled and that is offline.",
 )
 @click.option(
@@ -104,8 +104,8 @@ def create(  # noqa: PLR0913 (one parameter per option)
 ) -> None:
     """Create an invite for HOST. The invite is shown only once.
 
-    If HOST is already a member, no invite is printed. Running `join ''` on that host then confirms
-    its membership.
+    If HOST has already joined, no invite is printed. Running `join ''` on that host then confirms
+    that it is enrolled.
 
     With --uses, the invite enrolls any host whose name matches the pattern HOST, and stays valid
     after a failover. Put it into a VM template or cloud-init user data.

@@ -47,7 +47,7 @@ DEFAULT_WAIT_MS = 4_000
 """How long to wait for online members to enforce a revocation if --wait is not given."""
 
 
-@click.group(cls=CommandGroup)
+@click.group("host", cls=CommandGroup)
 def member() -> None:
     """List, revoke, reinstate or rename hosts."""
 

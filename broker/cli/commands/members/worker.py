@@ -28,7 +28,7 @@ def worker() -> None:
 def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     """Authorize HOST to run renewal workers for this CA.
 
-    HOST must be a member. Afterward, set `pool.remote_renewal` on HOST and run `certmesh up` there.
+    HOST must be enrolled. Afterward, set `pool.remote_renewal` on HOST and run `certmesh up` there.
     Its workers then generate a key, and the authorization is bound to that key. Any earlier
     authorization of HOST is revoked.
     """
@@ -66,7 +66,7 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
 def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     """Revoke the authorization of the workers on HOST.
 
-    HOST remains a member. Its workers are rejected at their next request, and their jobs are
+    HOST remains enrolled. Its workers are rejected at their next request, and their jobs are
     reassigned.
     """
     if not dry_run:

@@ -109,7 +109,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     """Enroll this host in a mesh with an invite or TOTP code.
 
     INVITE is the `cm1:...` line printed by `certmesh invite create`, or - to read it from stdin.
-    Without an invite, use --url and a TOTP code. If this host is already a member of that mesh, the
+    Without an invite, use --url and a TOTP code. If this host has already joined that mesh, the
     command succeeds without changes. With a reusable invite, the host joins under its own host name
     or --node-name.
 

@@ -53,7 +53,7 @@ def service() -> None:
 
 
 @service.command(as_owner=False)
-@click.option("--timer", is_flag=True, help="Run a plain member from a timer instead.")
+@click.option("--timer", is_flag=True, help="Run a host without the CA key from a timer instead.")
 @click.option("--every", type=DURATION, help="Interval for --timer (default: 15m).")
 @click.option(
     "--unprivileged-hooks",

@@ -35,7 +35,7 @@ from broker.wire.timer import INTERVAL_S_MAX, SyncParameters, SyncResult
 def sync(ctx: CLIContext, *, every: Duration | None) -> int:
     """Renew what is due, fetch the CRL, and exit.
 
-    This runs a member from a timer, with no process between runs. Revocations and a new primary
+    This runs a host from a timer, with no process between runs. Revocations and a new primary
     reach it at its next run. It prints nothing if nothing changed, and does nothing while the node
     is running. --timeout limits the run (default: 10m).
 

@@ -171,7 +171,7 @@ def add(
     Example:  sudo certmesh cert add ha --name ha.lan --container homeassistant --probe 8123
 
     Without --for, name the directory, owner, unit and port with --to, --user, --reload and --probe,
-    or give a COMMAND that makes the service load the files. On a plain member, new names wait
+    or give a COMMAND that makes the service load the files. On a plain host, new names wait
     for an operator's approval. Repeat the command to change names or replace its options.
 
     Exits with status 3 if the files are in place but the service does not use them yet.
