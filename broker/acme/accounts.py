@@ -185,7 +185,7 @@ def build_unknown_account_error() -> errors.NotAMemberError:
 def build_eab_required_error() -> errors.EnrollmentClosedError:
     return errors.EnrollmentClosedError(
         "this CA requires external account binding (an EAB key ID and HMAC key)",
-        hint="on the CA: certmesh guest invite LABEL --name NAME",
+        hint="on the CA: certmesh device invite LABEL --name NAME",
     )
 
 

@@ -32,12 +32,12 @@ def verify_account_binding(acme: ACMEState, binding: ExternalAccountBinding) -> 
     ):
         raise BadCredentialError(
             "the EAB key ID and HMAC key do not match, or were not issued by this CA",
-            hint="on the CA, show both again with: certmesh guest invite LABEL",
+            hint="on the CA, show both again with: certmesh device invite LABEL",
         )
     if not guest.is_active:
         raise BadCredentialError(
             f"the device {guest.label} was revoked, so its EAB key is no longer valid",
-            hint=f"on the CA: certmesh guest invite {guest.label} --name NAME",
+            hint=f"on the CA: certmesh device invite {guest.label} --name NAME",
         )
     return guest
 

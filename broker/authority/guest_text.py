@@ -8,12 +8,12 @@ from broker.ledger.rows import GuestRow
 
 Action = Literal["show", "revoke", "add", "remove"]
 _COMMANDS: dict[Action, tuple[str, str]] = {
-    "show": ("cert show {service}@{host}", "guest show {label}"),
-    "revoke": ("cert revoke {service}@{host}", "guest revoke {label}"),
-    "add": ("cert grant {service} --to {host} --name {name}", "guest names {label} --add {name}"),
+    "show": ("cert show {service}@{host}", "device show {label}"),
+    "revoke": ("cert revoke {service}@{host}", "device revoke {label}"),
+    "add": ("cert grant {service} --to {host} --name {name}", "device names {label} --add {name}"),
     "remove": (
         "cert grant {service} --to {host} --remove-name {name}",
-        "guest names {label} --remove {name}",
+        "device names {label} --remove {name}",
     ),
 }
 

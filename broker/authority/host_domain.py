@@ -35,7 +35,7 @@ class Plan(msgspec.Struct, frozen=True):
             yield Problem(
                 ProblemCode.POLICY_NAMES_SKIPPED,
                 f"not added, because the name is taken or the certificate is full: "
-                f"{names}; to add one later: certmesh member names HOST --add NAME",
+                f"{names}; to add one later: certmesh host names HOST --add NAME",
             )
 
 

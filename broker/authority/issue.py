@@ -73,12 +73,12 @@ def build_member_certificate_subject(member: MemberRow) -> CertificateSubject:
         raise NameNotAllowedError(
             f"cannot issue a certificate for {host!r}: clients would parse the name as an IP "
             "address",
-            hint=f"on the CA: certmesh member rename {host} NEW",
+            hint=f"on the CA: certmesh host rename {host} NEW",
         )
     if count > SANS_MAX:
         raise NameNotAllowedError(
             f"{host} has {count} names, but a certificate can have at most {SANS_MAX}",
-            hint=f"on the CA: certmesh member names {host} --remove NAME",
+            hint=f"on the CA: certmesh host names {host} --remove NAME",
         )
     return CertificateSubject(
         member.member_id, member.host, member.sans, member.role in KEY_HOLDERS

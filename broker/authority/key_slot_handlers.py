@@ -202,7 +202,7 @@ def _check_peer_may_hold_key_share(
     member = authority.ledger.member_by_host(peer)
     if member is None:
         raise errors.NotFoundError(
-            f"{peer[:64]!r} is not an active host", hint="certmesh member list"
+            f"{peer[:64]!r} is not an active host", hint="certmesh host list"
         )
     if any(slot.peer_id == member.member_id for slot in sealed.list_key_slots_of_kinds("peer")):
         raise errors.ConflictError(

@@ -219,7 +219,7 @@ def check_rollover_can_finish(
         raise ConflictError(
             "; ".join(parts),
             hint=f"{prerequisite or 'retry later'}; if a host is permanently offline: certmesh "
-            "standby remove HOST, if it is a standby; then: certmesh member revoke HOST",
+            "standby remove HOST, if it is a standby; then: certmesh host revoke HOST",
         )
 
 

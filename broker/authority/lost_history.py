@@ -107,7 +107,7 @@ def extend_hint(node: NodeState, hint: str, name: str, now: int) -> str:
     if find_recent_loss(node, now) is None:
         return hint
     hint += "; to revoke a certificate that the CA has lost: certmesh cert revoke FILE"
-    by_name = f"; without the file: certmesh guest revoke {name} --force"
+    by_name = f"; without the file: certmesh device revoke {name} --force"
     return hint + by_name if is_possible_name(name) else hint
 
 

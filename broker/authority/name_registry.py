@@ -154,7 +154,7 @@ def build_name_taken_error(ledger: Ledger, name: str, other: NameClaim) -> NameN
             hint = "choose another name; a certificate for this one could impersonate that host"
         case "san":
             detail = f"{subject} belongs to the host {other.label}"
-            hint = f"to free the name: certmesh member names {other.label} --remove {held}"
+            hint = f"to free the name: certmesh host names {other.label} --remove {held}"
         case "granted":
             guest = ledger.get_guest(other.holder_id)
             assert guest is not None
@@ -168,7 +168,7 @@ def build_name_taken_error(ledger: Ledger, name: str, other: NameClaim) -> NameN
                 "for it"
             )
             hint = (
-                f"to free the name, find its certificates with certmesh guest show {other.label}, "
+                f"to free the name, find its certificates with certmesh device show {other.label}, "
                 "and revoke each: certmesh cert revoke SERIAL"
             )
     return NameNotAllowedError(detail, hint=hint)

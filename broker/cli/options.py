@@ -261,7 +261,7 @@ class CommandWithGlobalOptions(click.Command):
 
 
 class CommandGroup(click.Group):
-    """A group of subcommands, as in `certmesh member list`."""
+    """A group of subcommands, as in `certmesh host list`."""
 
     command_class = CommandWithGlobalOptions
 

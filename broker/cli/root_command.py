@@ -209,7 +209,7 @@ def _report_crash(error: Exception, argv: list[str]) -> int:
 
 
 def _handle_broken_pipe() -> int:
-    """Exit quietly after the reader closes the pipe, as in `certmesh member list | head`."""
+    """Exit quietly after the reader closes the pipe, as in `certmesh host list | head`."""
     # Python flushes stdout again at exit, so redirect it to /dev/null.
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     return Exit.FAILED

@@ -12,5 +12,5 @@ def describe_custody(host: str, custody: CAKeyCustody, *, is_replaced: bool = Fa
     options = "--stolen --replaced" if is_replaced else "--stolen"
     return (
         f"{host} had the CA key, and its disk may keep a copy; if that is not in safe hands, "
-        f"report a theft: certmesh member revoke {host} {options}"
+        f"report a theft: certmesh host revoke {host} {options}"
     )

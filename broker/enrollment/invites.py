@@ -160,7 +160,7 @@ def revoke_invite_with_members(
     if isinstance(invite, InviteRow):
         raise errors.ConflictError(
             f"the invite for {invite.host} is not reusable",
-            hint=f"certmesh member revoke {invite.host}",
+            hint=f"certmesh host revoke {invite.host}",
         )
     joined = (ledger.member(one) for one, _ in ledger.list_invite_redemptions(invite.invite_id))
     members = [member for member in joined if member is not None and member.state == "active"]
@@ -252,7 +252,7 @@ def _check_host_name_free_or_rejoinable(
     raise errors.AlreadyEnrolledError(
         f"{member.host} is already an active host"
         + (f", but its certificate does not include {', '.join(missing)}" if missing else ""),
-        hint=f"certmesh member names {member.host} {add_options}"
+        hint=f"certmesh host names {member.host} {add_options}"
         if missing
         else f"certmesh invite create {member.host} --rejoin, if the machine was rebuilt",
         already=not missing,

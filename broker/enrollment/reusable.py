@@ -63,7 +63,7 @@ def build_record(
     if request.sans:
         raise errors.NameNotAllowedError(
             "a reusable invite cannot grant extra names, because all its hosts would share them",
-            hint="after a host has joined: certmesh member names HOST --add NAME",
+            hint="after a host has joined: certmesh host names HOST --add NAME",
         )
     if len(enrollment.ledger.list_reusable_invites_in_force(now)) >= IN_FORCE_MAX:
         raise errors.ConflictError(

@@ -46,6 +46,6 @@ def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> 
             ProblemCode.STANDBY_CLONED,
             f"two machines run as {host}{where}, one from a copy of the other's disk. Stop the "
             "copy with certmesh down. If the copy is not yours, the CA key is compromised: "
-            f"certmesh member revoke {host}, then certmesh ca rollover start",
+            f"certmesh host revoke {host}, then certmesh ca rollover start",
             host,
         )

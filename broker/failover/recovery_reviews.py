@@ -17,7 +17,7 @@ ITEMS_LISTED_MAX = 12
 TEXT_LENGTH_MAX, SUMMARY_LENGTH_MAX = 600, 1_000
 _REPEAT_CHANGES = (
     "repeat any other lost change; check: certmesh cert list --services, "
-    "certmesh guest list, certmesh member list, certmesh token list, certmesh ssh list, "
+    "certmesh device list, certmesh host list, certmesh token list, certmesh ssh list, "
     "certmesh standby list, certmesh ca slot list, certmesh ca policy show"
 )
 _REVOKE_UNLISTED = (

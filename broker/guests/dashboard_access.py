@@ -90,7 +90,7 @@ def _require_eligible_certificate(
     if guest is None or certificate is None or certificate.guest_id != guest.guest_id:
         raise errors.NotFoundError(
             f"there is no person {person} with the certificate {request.serial}",
-            hint=f"certmesh guest show {person}",
+            hint=f"certmesh device show {person}",
         )
     hint = f"make a new one: certmesh dashboard grant {person} -o FILE.p12"
     if guest.use != "client" or certificate.way not in MANUAL_ISSUE_METHODS:

@@ -64,9 +64,9 @@ def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) 
             return f"certmesh cert renew {service.service}, on {owner.host}"
         return f"certmesh cert show {service.service}@{owner.host}"
     if not row.is_current:
-        return f"install its newest certificate, then run certmesh guest probe {row.holder}"
+        return f"install its newest certificate, then run certmesh device probe {row.holder}"
     if row.way == "csr":
-        return f"certmesh guest sign {row.holder} CSR"
+        return f"certmesh device sign {row.holder} CSR"
     if row.way == "made":
-        return f"certmesh guest make {row.holder}"
-    return f"certmesh guest show {row.holder}"
+        return f"certmesh device make {row.holder}"
+    return f"certmesh device show {row.holder}"

@@ -161,13 +161,13 @@ def _check_unchanged(
         add_options = " ".join(f"--add {name}" for name in new_names)
         raise ConflictError(
             f"device {guest.label} already exists with the names {', '.join(guest.names)}",
-            hint="omit --name, or add the names first: certmesh guest names "
+            hint="omit --name, or add the names first: certmesh device names "
             f"{guest.label} {add_options}",
         )
     if request.use is not None and request.use != guest.use:
         raise ConflictError(
             f"{guest.label} is a {guest.use}, not a {request.use}",
-            hint="choose another label, or revoke the device first: certmesh guest "
+            hint="choose another label, or revoke the device first: certmesh device "
             f"revoke {guest.label}",
         )
 
@@ -261,9 +261,7 @@ def _revoke_whole(
 def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) -> Ack:
     node, name = guests.node, request.label
     if guests.ledger.member_by_host(name):
-        raise NotFoundError(
-            f"{name} is a host, not a device", hint=f"certmesh member revoke {name}"
-        )
+        raise NotFoundError(f"{name} is a host, not a device", hint=f"certmesh host revoke {name}")
     at = lost_history.find_recent_loss(node, batch.now)
     known = guests.ledger.find_active_guest_by_label(name)
     if known is not None and (at is None or known.created_at < at):

@@ -74,7 +74,7 @@ def issue_guest_certificate(
         raise ConflictError(
             f"{guest.label} has no granted names, only ACME access to subdomains of "
             f"{', '.join(guest.below)}",
-            hint=f"certmesh guest names {guest.label} --add NAME",
+            hint=f"certmesh device names {guest.label} --add NAME",
         )
     if not order.is_new_guest or names != guest.names:
         check_guest_may_use_names(guests, guest, names, caller.now, order.proven)

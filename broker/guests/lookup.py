@@ -20,7 +20,7 @@ def find(ledger: Ledger, label: str) -> GuestRow | None:
 
 def build_not_found_error(label: str) -> NotFoundError:
     noun, command = (
-        ("service", "cert list --services") if "@" in label else ("device", "guest list")
+        ("service", "cert list --services") if "@" in label else ("device", "device list")
     )
     return NotFoundError(f"{noun} {label[:80]!r} not found", hint=f"certmesh {command}")
 

@@ -36,7 +36,7 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
     if guests.ledger.find_revocation_blocking_host_name(label) is not None:
         raise ConflictError(
             f"the name {label} was revoked",
-            hint=f"to release the name: certmesh member reinstate {label}",
+            hint=f"to release the name: certmesh host reinstate {label}",
         )
     return label
 
@@ -144,7 +144,7 @@ def list_names_needing_acme_challenge(guest: GuestRow, names: Iterable[str]) -> 
         raise NameNotAllowedError(
             f"{', '.join(ungranted[:8])}: not granted to {guest.label} (allowed: "
             f"{', '.join(allowed[:8])})",
-            hint=f"on the CA: certmesh guest names {guest.label} --add {ungranted[0]}",
+            hint=f"on the CA: certmesh device names {guest.label} --add {ungranted[0]}",
         )
     return tuple(name for name in requested if name not in guest.names)
 
@@ -183,6 +183,6 @@ def check_guest_may_use_names(
     if unproven:
         raise NameNotAllowedError(
             f"{guest.label} has not passed a challenge for {unproven[0]}",
-            hint=f"grant it instead: certmesh guest names {guest.label} --add {unproven[0]}",
+            hint=f"grant it instead: certmesh device names {guest.label} --add {unproven[0]}",
         )
     check_names_allowed_and_unused(guests, guest, requested, now, already_granted=guest.names)

@@ -85,7 +85,7 @@ def change_guest_probes(
     if len(targets) > TARGETS_MAX:
         raise ConflictError(
             f"{guest.label} can have at most {TARGETS_MAX} probe targets",
-            hint=f"certmesh guest probe {guest.label} --remove TARGET",
+            hint=f"certmesh device probe {guest.label} --remove TARGET",
         )
     if targets != before:
         standby_levels.require_support(guests.node, "device probes", SSH_LEVEL)

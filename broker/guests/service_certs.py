@@ -54,7 +54,7 @@ def authorize_member_for_service_certs(
     host = request.host or (caller.forwarded.host if caller.forwarded else guests.node.host)
     member = guests.ledger.member_by_host(host)
     if member is None:
-        raise errors.NotFoundError(f"no active host {host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active host {host!r}", hint="certmesh host list")
     existing = guests.ledger.find_service(member.member_id, request.label)
     if existing is None:
         report = guests.node.deployments.find_report(member.member_id, request.label)

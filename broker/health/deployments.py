@@ -264,7 +264,7 @@ def _iter_judged_members(node: NodeState, member_ids: Iterable[str]) -> Iterator
 
 def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Deployment:
     """Describe the deployment of a member's own certificate."""
-    host, problem, hint = member.host, "", f"certmesh member show {member.host}"
+    host, problem, hint = member.host, "", f"certmesh host show {member.host}"
     state: deployments.DeploymentState = (
         member.served if member.delivery == "away" else member.delivery
     )

@@ -27,7 +27,7 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
                     ProblemCode.GUEST_NOT_DEPLOYED,
                     f"device {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
                     f"newest {'full chain' if state == 'untrusted' else 'certificate'}, then run "
-                    f"certmesh guest probe {label}",
+                    f"certmesh device probe {label}",
                     label,
                     notices=alert_mismatch(health, guest_id, label),
                 )

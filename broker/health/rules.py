@@ -139,10 +139,12 @@ RULES: Mapping[str, Rule] = {
     Code.CROSS_SIGNATURE_PENDING: Rule(
         "warning", "holders", After(7 * DAY_S), "certmesh ca install FILE"
     ),
-    Code.GUEST_EXPIRED: Rule("warning", "mesh", "guest.expiring", "certmesh guest show {subject}"),
-    Code.GUEST_EXPIRING: Rule("warning", "mesh", "guest.expiring", "certmesh guest show {subject}"),
+    Code.GUEST_EXPIRED: Rule("warning", "mesh", "guest.expiring", "certmesh device show {subject}"),
+    Code.GUEST_EXPIRING: Rule(
+        "warning", "mesh", "guest.expiring", "certmesh device show {subject}"
+    ),
     Code.GUEST_NOT_DEPLOYED: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh guest probe {subject}"
+        "warning", "mesh", "served.mismatch", "certmesh device probe {subject}"
     ),
     Code.INVITE_EXPIRING: Rule("warning", "mesh", After(HOUR_S, "invite"), "certmesh invite list"),
     Code.INVITE_SPENT: Rule("warning", "mesh", After(HOUR_S, "invite"), "certmesh invite list"),
@@ -151,20 +153,20 @@ RULES: Mapping[str, Rule] = {
     Code.LOGIN_PORT_CLOSED: Rule("error", "mesh", After(), "certmesh acme enable"),
     Code.LOGIN_PROVIDER_UNUSABLE: Rule("warning", "node", After(), "certmesh login show"),
     Code.LOGIN_RESTORED: Rule("warning", "mesh", After(), "certmesh login show"),
-    Code.MEMBER_CLONED: Rule("error", "mesh", "member.doubled", "certmesh member show {subject}"),
-    Code.MEMBER_EXPIRED: Rule("error", "mesh", "member.expired", "certmesh member show {subject}"),
+    Code.MEMBER_CLONED: Rule("error", "mesh", "member.doubled", "certmesh host show {subject}"),
+    Code.MEMBER_EXPIRED: Rule("error", "mesh", "member.expired", "certmesh host show {subject}"),
     Code.MEMBER_GRACE_NEEDED: Rule(
-        "warning", "mesh", Covered("member.expired"), "certmesh member list"
+        "warning", "mesh", Covered("member.expired"), "certmesh host list"
     ),
     Code.MEMBER_NOT_DEPLOYED: Rule(
         "warning", "mesh", "served.mismatch", "certmesh hook log, on {subject}"
     ),
     Code.MEMBER_OFFLINE: Rule("warning", "mesh", After(), "certmesh doctor, on {subject}"),
     Code.MEMBER_RENEWAL_FAILING: Rule(
-        "warning", "mesh", "renewal.failed", "certmesh member show {subject}"
+        "warning", "mesh", "renewal.failed", "certmesh host show {subject}"
     ),
     Code.MEMBER_RENEWAL_OVERDUE: Rule(
-        "warning", "mesh", "member.expiring", "certmesh member show {subject}"
+        "warning", "mesh", "member.expiring", "certmesh host show {subject}"
     ),
     Code.MEMBER_UNHEALTHY: Rule("warning", "mesh", After(), "certmesh doctor, on {subject}"),
     Code.MEMBER_UNKNOWN: Rule("warning", "mesh", After(), "certmesh invite create {subject}"),
@@ -179,7 +181,7 @@ RULES: Mapping[str, Rule] = {
         "error", "mesh", After(group="ocsp", per_subject=False), "certmesh standby list"
     ),
     Code.OCSP_RECOVERING: Rule(
-        "error", "mesh", After(group="ocsp", per_subject=False), "certmesh member list"
+        "error", "mesh", After(group="ocsp", per_subject=False), "certmesh host list"
     ),
     Code.OUTAGE_AT_RISK: Rule(
         "warning",
@@ -199,7 +201,7 @@ RULES: Mapping[str, Rule] = {
     Code.PROCESS_UNRESPONSIVE: Rule("warning", "node", _PROCESS, "certmesh ps"),
     Code.PROCESS_VERSION_MISMATCH: Rule("warning", "node", After(per_subject=False), "certmesh ps"),
     Code.RESTORE_CHECKING: Rule("warning", "local", _RESTORE, "certmesh standby list"),
-    Code.RESTORE_INCOMPLETE: Rule("warning", "node", _RESTORE, "certmesh member list"),
+    Code.RESTORE_INCOMPLETE: Rule("warning", "node", _RESTORE, "certmesh host list"),
     Code.RESTORE_PRIMARY_SILENT: Rule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.RESTORE_SERVICES_REVOKED: Rule("warning", "mesh", _RESTORE, "certmesh review list"),
     Code.RESTORE_SUPERSEDED: Rule("warning", "local", _RESTORE, "certmesh standby list"),
@@ -258,7 +260,7 @@ RULES: Mapping[str, Rule] = {
         "info",
         "local",
         Never("The omitted problems have their own alerts."),
-        "certmesh member list",
+        "certmesh host list",
     ),
 }
 

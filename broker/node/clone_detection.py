@@ -74,7 +74,7 @@ def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[Pro
             f"the {'first' if where else 'original'} is accepted. To make the copy a separate "
             f"host: {SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
             f"of {host} is "
-            f"compromised: certmesh member revoke {host}",
+            f"compromised: certmesh host revoke {host}",
             host,
         )
 

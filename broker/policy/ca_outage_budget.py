@@ -156,7 +156,7 @@ def _suggest_fix_for_first_expiring_member(
     if member.delivery == "away":
         return (
             f"{host} is offline: start it so that it renews; or, if it is permanently offline, "
-            f"run: certmesh member revoke {host}"
+            f"run: certmesh host revoke {host}"
         )
     if member.delivery in {"stale", "failed"}:
         reason = f" ({member.served_detail[:REASON_LENGTH_MAX]})" if member.served_detail else ""
@@ -172,8 +172,8 @@ def _suggest_fix_for_expired_member(
 ) -> str:
     host, until, grace_s = member.host, member.survives_until, policy.expired_grace_s
     if grace_s and until is not None and now <= until + grace_s:
-        return f"start the host, which can still renew; or run: certmesh member revoke {host}"
+        return f"start the host, which can still renew; or run: certmesh host revoke {host}"
     return (
         f"certmesh invite create {host} --rejoin, then on that host run: certmesh join; or run: "
-        f"certmesh member revoke {host}"
+        f"certmesh host revoke {host}"
     )

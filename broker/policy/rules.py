@@ -392,7 +392,7 @@ def list_risky_policy_warnings(
                 "expired_grace lets the key on a lost disk renew for "
                 f"{format_duration_floor(policy.expired_grace_s)} after its certificate expires, "
                 "which is longer than the certificate's lifetime: revoke hosts that are gone "
-                "(certmesh member revoke)",
+                "(certmesh host revoke)",
             )
         )
     return tuple(warnings)

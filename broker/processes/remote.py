@@ -136,7 +136,7 @@ def authorize_remote_worker_host(
     processes.node.require_active_primary_role()
     member = processes.ledger.member_by_host(request.host)
     if member is None:
-        raise errors.NotFoundError(f"no active host {request.host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active host {request.host!r}", hint="certmesh host list")
     if request.dry_run:
         return wire.RemoteWorkerView(
             grant_id="",

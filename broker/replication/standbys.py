@@ -83,7 +83,7 @@ def nominate_standby(
     member = _require_active_member(replication, request.host)
     if member.role in {"primary", "standby"}:
         # Nominating the primary is an error, not a no-op: it would still have no standby.
-        hint = "" if member.role == "standby" else "choose another host: certmesh member list"
+        hint = "" if member.role == "standby" else "choose another host: certmesh host list"
         is_standby = member.role == "standby"
         raise ConflictError(
             f"{member.host} is already a {member.role}", hint=hint, already=is_standby
@@ -187,7 +187,7 @@ def trigger_roster_sync(
 def _require_active_member(replication: ReplicationState, host: str) -> MemberRow:
     member = replication.ledger.member_by_host(host)
     if member is None:
-        raise NotFoundError(f"no active host {host[:64]!r}", hint="certmesh member list")
+        raise NotFoundError(f"no active host {host[:64]!r}", hint="certmesh host list")
     return member
 
 

@@ -51,8 +51,8 @@ _INSTRUCTIONS = {
     Step.SSH: "once the old SSH CA is revoked, check the SSH servers for intruders, and give "
     "machines without a node the new CA keys and revocation lists: certmesh ssh export",
     Step.ACME: "once the old CA has retired, look for ACME accounts that you do not recognize: "
-    "certmesh guest list, certmesh guest show DEVICE; to revoke one: "
-    "certmesh guest revoke DEVICE --account ID",
+    "certmesh device list, certmesh device show DEVICE; to revoke one: "
+    "certmesh device revoke DEVICE --account ID",
 }
 
 

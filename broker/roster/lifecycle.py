@@ -239,7 +239,7 @@ def unblock_revoked_host_name(
         raise errors.ConflictError(f"{host} is an active host and does not need to be reinstated")
     if roster.ledger.find_latest_member_by_host(host) is None:
         raise errors.ConflictError(
-            f"no host has ever been named {host!r}", hint="certmesh member list"
+            f"no host has ever been named {host!r}", hint="certmesh host list"
         )
     revocation = roster.ledger.find_revocation_blocking_host_name(host)
     if revocation is None:
@@ -350,7 +350,7 @@ def start_renewal(roster: RosterState, batch: Batch, member: MemberRow) -> None:
 def _require_active_member(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host)
     if member is None:
-        raise errors.NotFoundError(f"no active host named {host!r}", hint="certmesh member list")
+        raise errors.NotFoundError(f"no active host named {host!r}", hint="certmesh host list")
     return member
 
 
@@ -367,7 +367,7 @@ def _apply_san_changes(member: MemberRow, request: wire.ChangeMemberSANs) -> tup
         raise errors.ConflictError(
             f"cannot remove {member.endpoint.server_name}: other hosts use it to reach "
             f"{member.host}",
-            hint=f"certmesh member rename {member.host} NEW",
+            hint=f"certmesh host rename {member.host} NEW",
         )
     remaining = [name for name in member.sans if name not in remove]
     names = tuple(dict.fromkeys((*remaining, *add)))
@@ -400,7 +400,7 @@ def _check_host_name_free(roster: RosterState, member: MemberRow, new: str) -> N
         raise errors.ConflictError(f"{new} is an active host", hint="choose another name")
     if roster.ledger.find_revocation_blocking_host_name(new) is not None:
         raise errors.ConflictError(
-            f"the name {new} was revoked", hint=f"to free it: certmesh member reinstate {new}"
+            f"the name {new} was revoked", hint=f"to free it: certmesh host reinstate {new}"
         )
 
 

@@ -161,7 +161,7 @@ def _parse_expiry_cursor(after: str) -> tuple[int, str]:
         return 0, ""
     if not colon or not until.isdecimal() or len(until) > CURSOR_DIGITS_MAX:
         raise ConflictError(
-            f"{after[:80]!r} is not a valid cursor for this sort order", hint="certmesh member list"
+            f"{after[:80]!r} is not a valid cursor for this sort order", hint="certmesh host list"
         )
     return int(until), member_id
 
@@ -218,7 +218,7 @@ def get_revocation_status(
     member = _get_member_by_host_or_raise(roster, request.host, caller.now)
     if member.state != "revoked":
         raise ConflictError(
-            f"{member.host} is not revoked", hint=f"certmesh member revoke {member.host}"
+            f"{member.host} is not revoked", hint=f"certmesh host revoke {member.host}"
         )
     return _build_revocation_report(roster, caller, member)
 
@@ -255,7 +255,7 @@ def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember, now: 
         if (former := _find_replaced_key_holder(roster, request.host)) is None:
             raise NotFoundError(
                 f"no revoked host named {request.host!r} had the key of a CA that is still trusted",
-                hint="check the name: certmesh member list",
+                hint="check the name: certmesh host list",
             )
         return former
     member = _get_member_by_host_or_raise(roster, request.host, now)
@@ -268,7 +268,7 @@ def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember, now: 
         if is_stolen and _find_replaced_key_holder(roster, member.host):
             hint = (
                 "if the machine that it replaced was stolen: "
-                f"certmesh member revoke {member.host} --stolen --replaced"
+                f"certmesh host revoke {member.host} --stolen --replaced"
             )
         raise ConflictError("the primary cannot revoke itself", hint=hint)
     return member
@@ -347,7 +347,7 @@ def _list_ssh_host_keys(
 def _get_member_by_host_or_raise(roster: RosterState, host: str, now: int) -> MemberRow:
     member = roster.ledger.member_by_host(host) or roster.ledger.find_latest_member_by_host(host)
     if member is None:
-        hint = lost_history.extend_hint(roster.node, "certmesh member list", host, now)
+        hint = lost_history.extend_hint(roster.node, "certmesh host list", host, now)
         if (guest := roster.ledger.find_active_guest_by_label(host)) is not None:
             show = guest_text.format_command(roster.ledger, guest, "show")
             revoke = guest_text.format_command(roster.ledger, guest, "revoke")

@@ -59,11 +59,11 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
         yield Problem(
             ProblemCode.OCSP_RECOVERING,
             f"OCSP answers tryLater for valid certificates, because {silent[0]} may know of a lost "
-            f"revocation; start that host, or if it is gone: certmesh member revoke {silent[0]}",
+            f"revocation; start that host, or if it is gone: certmesh host revoke {silent[0]}",
             silent[0],
         )
     elif not roster.ledger.is_shared and find_doubt(roster, caller) == "isolated":
-        command = "standby promote" if election.phase is Phase.CARETAKING else "member revoke HOST"
+        command = "standby promote" if election.phase is Phase.CARETAKING else "host revoke HOST"
         yield Problem(
             ProblemCode.OCSP_ISOLATED,
             "OCSP answers tryLater for valid certificates, because another key holder may be the "

@@ -36,14 +36,14 @@ def list_steps(node: NodeState, member: MemberRow) -> tuple[ReplacementStep, ...
     for step in _iter_steps(node, node.require_key_holder_role(), member):
         length += len(step.command) + len(step.note)
         if length > COMMANDS_LENGTH_MAX:
-            return (*steps, _on_key_holder("guest", "list", note="shows the remaining services"))
+            return (*steps, _on_key_holder("device", "list", note="shows the remaining services"))
         steps.append(step)
     return tuple(steps)
 
 
 def _iter_steps(node: NodeState, mesh: MeshRow, member: MemberRow) -> Iterator[ReplacementStep]:
     if names := _list_extra_names(mesh, member):
-        yield _on_key_holder("member", "names", member.host, *_repeat("--add", names))
+        yield _on_key_holder("host", "names", member.host, *_repeat("--add", names))
     yield from _iter_feature_steps(node, member)
     for steps in iter_services(node.ledger, node.deployments, mesh, member):
         yield from (steps.grant, steps.deploy)

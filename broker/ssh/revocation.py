@@ -139,7 +139,7 @@ def _find_keys_to_revoke(
         return ()
     if ledger.member_by_host(label) is not None:
         raise NotFoundError(
-            missing, hint=f"to revoke the host and its keys: certmesh member revoke {label}"
+            missing, hint=f"to revoke the host and its keys: certmesh host revoke {label}"
         )
     if _get_recent_restore(roster, now) is None:
         raise NotFoundError(

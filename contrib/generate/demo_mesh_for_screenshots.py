@@ -84,7 +84,7 @@ def running_demo_mesh() -> Iterator[ScreenshotDemoMesh]:
             mesh.run_and_assert_exit_code(host, "certmesh up")
         mesh.run_and_assert_exit_code("atlas", "certmesh standby nominate nas --wait 3m")
         for guest in ("printer --name printer.home.arpa", "phone --use client"):
-            mesh.run_and_assert_exit_code("atlas", f"certmesh guest make {guest}")
+            mesh.run_and_assert_exit_code("atlas", f"certmesh device make {guest}")
         for name, host in SERVICES.items():
             port, directory = servers.enter_context(_serving_tls())
             mesh.add_service(name, host, f"--to {directory} --probe 127.0.0.1:{port} -- true")

@@ -17,7 +17,7 @@ READING_VERBS = {
 ACTIONS = {
     *("restart", "sync", "open", "demo", "doctor", "bugreport", "config init", "ledger migrate"),
     *("cert renew", "hook test", "hook allow", "notify test", "ssh sign", "worker enroll"),
-    *("guest invite", "guest sign", "guest make", "backup create", "backup restore"),
+    *("device invite", "device sign", "device make", "backup create", "backup restore"),
     *("ca request", "ca install", "ca renew", "enrollment rotate-totp", "standby sync"),
     *("review close", "drill expiry", "drill restore", "drill primary-loss"),
 }

@@ -31,9 +31,9 @@ API_PACKAGES = frozenset({"broker", "click", "msgspec", "typing_extensions"})
 ALLOWED_PACKAGES = {
     "status": API_PACKAGES,
     "status --json": API_PACKAGES,
-    "member list": API_PACKAGES,
+    "host list": API_PACKAGES,
     "approval list": API_PACKAGES,
-    "guest list": API_PACKAGES,
+    "device list": API_PACKAGES,
     "cert list --all": API_PACKAGES,
 }
 CACHED_TEXT_MODULES = {
@@ -81,7 +81,7 @@ def test_help_imports_only_the_cached_text() -> None:
     assert drop_quick_standard_modules(list_imported_modules("--help")) == CACHED_TEXT_MODULES
 
 
-@pytest.mark.parametrize("line", ["certmesh st", "certmesh cert l", "certmesh guest make --"])
+@pytest.mark.parametrize("line", ["certmesh st", "certmesh cert l", "certmesh device make --"])
 def test_completing_a_name_imports_only_the_cached_text(line: str) -> None:
     modules = list_imported_modules(
         _CERTMESH_COMPLETE="bash_complete", COMP_WORDS=line, COMP_CWORD=str(line.count(" "))

@@ -1,4 +1,4 @@
-"""The `certmesh guest` commands that change a guest, against a real broker."""
+"""The `certmesh device` commands that change a guest, against a real broker."""
 
 from pathlib import Path
 from typing import Any

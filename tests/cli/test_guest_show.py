@@ -1,4 +1,4 @@
-"""`certmesh guest show` for a non-member certificate holder that renews through ACME."""
+"""`certmesh device show` for a non-member certificate holder that renews through ACME."""
 
 from msgspec.structs import replace
 

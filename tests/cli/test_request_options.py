@@ -22,24 +22,24 @@ REQUESTS: dict[str, dict[str, Any]] = {
     "invite create web --ttl 1d": {"ttl_s": DAY_S},
     "token create ci --lifetime 2d": {"ttl_s": 2 * DAY_S},
     "token create ci --ttl 2d": {"ttl_s": 2 * DAY_S},
-    f"member names pi --name {NAME} --add b.lan --dry-run": {
+    f"host names pi --name {NAME} --add b.lan --dry-run": {
         "add": [NAME, "b.lan"],
         "dry_run": True,
     },
-    "member list --after nas": {"after": "nas"},
-    f"guest names printer --name {NAME} --below lan": {"add": [NAME], "below": ["lan"]},
-    "guest grant printer --below lan": {"below": ["lan"]},
-    f"guest grant wiki --to nas --name {NAME} --use client --lifetime 3d": {
+    "host list --after nas": {"after": "nas"},
+    f"device names printer --name {NAME} --below lan": {"add": [NAME], "below": ["lan"]},
+    "device grant printer --below lan": {"below": ["lan"]},
+    f"device grant wiki --to nas --name {NAME} --use client --lifetime 3d": {
         "host": "nas",
         "use": "client",
         "lifetime_s": 3 * DAY_S,
     },
-    f"guest sign tv tv.csr --name {NAME} --use client --lifetime 3d": {
+    f"device sign tv tv.csr --name {NAME} --use client --lifetime 3d": {
         "names": [NAME],
         "use": "client",
         "lifetime_s": 3 * DAY_S,
     },
-    "guest revoke printer --serial 4E:26 --reason lost --compromised": {
+    "device revoke printer --serial 4E:26 --reason lost --compromised": {
         "serial": "4e26",
         "reason": "lost",
         "compromised": True,

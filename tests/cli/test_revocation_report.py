@@ -82,8 +82,8 @@ def list_warned_hosts(mesh: InProcessMesh, later_s: int, on: str = "atlas") -> l
 @pytest.mark.parametrize(
     ("command", "verifiers"),
     [
-        ("member revoke pi", {"nodes", "proxies"}),
-        ("guest revoke phone", {"proxies"}),
+        ("host revoke pi", {"nodes", "proxies"}),
+        ("device revoke phone", {"proxies"}),
         ("ssh revoke bob", {"ssh"}),
         (f"ssh revoke --host --key SHA256:{'A' * 43}", {"ssh_clients"}),
         ("ssh revoke-ca --current", {"ssh"}),
@@ -134,7 +134,7 @@ def test_ssh_revocation_names_the_export_for_machines_without_a_node(
 
 @pytest.mark.parametrize(
     "command",
-    ["guest revoke phone", "login revoke phone", "ssh revoke bob", "token revoke ci"],
+    ["device revoke phone", "login revoke phone", "ssh revoke bob", "token revoke ci"],
 )
 def test_revocation_that_no_standby_has_stored_warns(real_mesh, certmesh, command):
     def warns():
@@ -236,7 +236,7 @@ def test_suggested_commands_end_all_other_access(
         report = certmesh(*shlex.split(command), "--yes", "--json").body["enforcement"]
         return [one["command"] for one in report["other_access"]]
 
-    commands = run("guest revoke alice")
+    commands = run("device revoke alice")
     assert commands == [
         "guest revoke tablet-alice",  # JSON keeps the former name
         "ssh revoke alice",
@@ -317,7 +317,7 @@ def test_standby_with_a_stalled_journal_refuses_a_token_that_its_bundle_revokes(
     assert list_warned_hosts(mesh, 60) == ["nas"]  # an older release would accept it
 
 
-@pytest.mark.parametrize("command", ["guest revoke alice", "cert revoke {serial}"])
+@pytest.mark.parametrize("command", ["device revoke alice", "cert revoke {serial}"])
 def test_standby_whose_dashboard_still_admits_a_guest_is_named(
     real_mesh: InProcessMesh, certmesh: Certmesh, command: str, tmp_path: Path
 ) -> None:
@@ -354,11 +354,11 @@ def test_token_revoke_takes_the_id_that_the_list_shows(
     certmesh("token", "create", "ci")
     shown = certmesh("token", "list").out.splitlines()[-1].split()[0]
     issue(real_broker, "ci")
-    assert "guest revoke ci" in certmesh("token", "revoke", shown, "--yes").err
+    assert "device revoke ci" in certmesh("token", "revoke", shown, "--yes").err
     assert [row.revoked for row in real_broker.ledger.tokens(10)] == [True]
 
 
-@pytest.mark.parametrize("command", ["guest revoke alice", "dashboard withdraw alice"])
+@pytest.mark.parametrize("command", ["device revoke alice", "dashboard withdraw alice"])
 def test_standby_with_a_stalled_journal_refuses_a_revoked_dashboard_login(
     real_mesh: InProcessMesh, certmesh: Certmesh, command: str, tmp_path: Path, monkeypatch
 ) -> None:
@@ -372,7 +372,7 @@ def test_standby_with_a_stalled_journal_refuses_a_revoked_dashboard_login(
     request = AuthenticateDashboardCertificate(row.serial, row.fingerprint)
     assert mesh["nas"].ask(Service.CONSOLE, request, DashboardGrants).grants
     stall_replication(mesh, monkeypatch)
-    assert "guest revoke alice-phone" in certmesh(*command.split(), "--yes").err
+    assert "device revoke alice-phone" in certmesh(*command.split(), "--yes").err
     mesh.run(60_000)
     with pytest.raises(BadCredentialError):
         mesh["nas"].ask(Service.CONSOLE, request, DashboardGrants)

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
     "command",
     [
         "dashboard withdraw alice",
-        "guest revoke alice",
+        "device revoke alice",
         "ssh revoke alice",
         f"login block {login.ALICE}",
     ],

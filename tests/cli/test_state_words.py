@@ -21,8 +21,8 @@ DEVICES = (
     replace(PRINTER, label="radio", not_after=None),
 )
 PEOPLE = (Person("bob", "signed-in"), Person("eve", "signed-out"), Person("kim", "key"))
-HOST_VIEWS = ("member list", "member show {}", "status -v", "/members")
-DEVICE_VIEWS = ("guest list", "guest show {}", "/guests")
+HOST_VIEWS = ("host list", "host show {}", "status -v", "/members")
+DEVICE_VIEWS = ("device list", "device show {}", "/guests")
 PERSON_VIEWS = ("login list", "/people")
 CERTIFICATE_VIEWS = ("cert list --all", "/certificates")
 

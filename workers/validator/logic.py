@@ -18,7 +18,7 @@ METADATA_ADDRESSES = frozenset(
 REDIRECTS_MAX = 3
 PORTS = {"http": 80, "https": 443}
 GRANT_HINT = (
-    "an operator can grant the name instead: certmesh guest names GUEST --add NAME, on the CA"
+    "an operator can grant the name instead: certmesh device names GUEST --add NAME, on the CA"
 )
 OUTSIDE_NETWORKS = "is outside the policy's networks"
 LOOPBACK = "is a loopback address"

@@ -47,7 +47,7 @@ def evaluate_host_name_mismatch(view: StatusView, hostname: str) -> Iterator[Fin
     if view.node.role != "member" or view.node.put_out or is_named_after(host, hostname):
         return
     detail = f"its name in the mesh is {host}, but its hostname is {hostname}"
-    hint = f"if this is unintended, run on the primary: certmesh member rename {host} {hostname}"
+    hint = f"if this is unintended, run on the primary: certmesh host rename {host} {hostname}"
     yield Finding("name", "skip", detail, hint)
 
 

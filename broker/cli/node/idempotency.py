@@ -101,9 +101,7 @@ def _require_settings_match(
     names = [".".join(name) for name in differing]
     hint = "to change a setting: " + ctx.format_command(f"config set {names[0]} VALUE")
     if NODE_NAME_KEY in differing:
-        hint = (
-            f"on the primary: certmesh member rename {membership.host} {differing[NODE_NAME_KEY]}"
-        )
+        hint = f"on the primary: certmesh host rename {membership.host} {differing[NODE_NAME_KEY]}"
     raise MeshExistsError(
         f"the node in {ctx.home} already belongs to a mesh, with another {', '.join(names)}; "
         "nothing was changed",

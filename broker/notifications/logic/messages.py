@@ -37,7 +37,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             summary="certificate renewal is failing for {host}",
             many="renewal is failing for {count} certificates",
             impact="The current certificate works until it expires. Renewal is being retried.",
-            hint="certmesh member show {host}",
+            hint="certmesh host show {host}",
         ),
         "renewal.recovered": AlertText(
             severity="info",
@@ -64,14 +64,14 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             summary="the certificate of {host} expires in {left} and has not been renewed",
             many="the certificates of {count} hosts expire soon and were not renewed",
             impact="Clients and other hosts reject a certificate as soon as it expires.",
-            hint="certmesh member show {host}",
+            hint="certmesh host show {host}",
         ),
         "member.expired": AlertText(
             severity="error",
             summary="the certificate of {host} has expired",
             many="{count} certificates have expired",
             impact="Clients and other hosts reject an expired certificate.",
-            hint="certmesh member show {host}",
+            hint="certmesh host show {host}",
         ),
         "member.doubled": AlertText(
             severity="error",
@@ -190,8 +190,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             summary="{host} joined with a reusable invite",
             many="{count} hosts joined with reusable invites",
             impact="Anyone who can read the invite can enroll a host with a matching name.",
-            hint="if you do not know it: certmesh member show {host}, then certmesh invite revoke "
-            "ID and certmesh member revoke {host}",
+            hint="if you do not know it: certmesh host show {host}, then certmesh invite revoke "
+            "ID and certmesh host revoke {host}",
         ),
         "problem.raised": AlertText(
             severity="warning",
@@ -211,8 +211,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             summary="a new ACME client registered with the EAB key of device {host}",
             many="{count} new ACME clients registered with the EAB keys of devices",
             impact="A registered client can get certificates for all names of its device.",
-            hint="certmesh guest show {host}; if you do not recognize a client: "
-            "certmesh guest revoke {host}",
+            hint="certmesh device show {host}; if you do not recognize a client: "
+            "certmesh device revoke {host}",
         ),
     }
 )
@@ -226,7 +226,7 @@ PLANNED_PROMOTION = replace(
 GUEST_MISMATCH = replace(
     TEXTS["served.mismatch"],
     summary="device {host} is not serving its current certificate",
-    hint="install its newest certificate, then run: certmesh guest probe {host}",
+    hint="install its newest certificate, then run: certmesh device probe {host}",
 )
 SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
     {

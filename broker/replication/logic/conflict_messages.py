@@ -90,7 +90,7 @@ def _make_credential_describer(
     ) -> ConflictText:
         if not lost.member_id:
             summary = f"{credential} was used on two primaries, by an unknown host"
-            return summary, ("check for unfamiliar hosts: certmesh member list",)
+            return summary, ("check for unfamiliar hosts: certmesh host list",)
         summary = (
             f"{credential} enrolled two hosts: {_format_host_with_address(kept)} was kept and "
             f"{_format_host_with_address(lost)} was revoked"
@@ -108,7 +108,7 @@ def _describe_revoked_invite(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"{_format_host_with_address(kept)} joined with an invite that {lost.by} had revoked"
-    return summary, (f"if it should not be a member: certmesh member revoke {kept.host}",)
+    return summary, (f"if it should not be a member: certmesh host revoke {kept.host}",)
 
 
 def _describe_overused_invite(
@@ -119,7 +119,7 @@ def _describe_overused_invite(
         f"hosts than its limit of {lost.value}; all were kept"
     )
     return summary, (
-        "check for unfamiliar hosts: certmesh member list",
+        "check for unfamiliar hosts: certmesh host list",
         f"to revoke all its hosts: certmesh invite revoke {short_id(subject)} --members",
     )
 
@@ -229,7 +229,7 @@ def _describe_rename_conflict(
     _subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
     summary = f"a host was renamed on two primaries; its name is {kept.value}, not {lost.value}"
-    rename = f"certmesh member rename {kept.value} {lost.value}"
+    rename = f"certmesh host rename {kept.value} {lost.value}"
     return summary, (f"if it should be {lost.value}: {rename}",)
 
 
@@ -251,11 +251,11 @@ def _describe_guest_conflict(
         "was revoked"
     )
     is_label_taken = lost.value in {kept.value, subject}
-    command = f"certmesh guest make {'NEW-LABEL' if is_label_taken else lost.value} --name NAME"
+    command = f"certmesh device make {'NEW-LABEL' if is_label_taken else lost.value} --name NAME"
     change = "under another label" if is_label_taken else "with another name"
     return summary, (
         f"if {lost.value} is still needed, create it again {change}, for example: {command}",
-        "to see the names that it had: certmesh guest list --revoked",
+        "to see the names that it had: certmesh device list --revoked",
     )
 
 
@@ -266,7 +266,7 @@ def _describe_validated_name(
         f"{subject} belongs to {kept.value}, so the certificates that {lost.value} obtained "
         "for it were revoked"
     )
-    return summary, (f"check which certificates are left: certmesh guest show {lost.value}",)
+    return summary, (f"check which certificates are left: certmesh device show {lost.value}",)
 
 
 def _describe_lost_guest_names(
@@ -274,7 +274,7 @@ def _describe_lost_guest_names(
 ) -> ConflictText:
     summary = f"{subject} was changed on two primaries, and what {lost.by} added was lost"
     options = " ".join(map(shlex.quote, lost.value.split()))
-    return summary, (f"to add it again: certmesh guest names {subject} {options}",)
+    return summary, (f"to add it again: certmesh device names {subject} {options}",)
 
 
 def _describe_shared_domain(
@@ -284,8 +284,8 @@ def _describe_shared_domain(
         f"subdomains of {subject} were granted to {kept.value} on {kept.by} and to "
         f"{lost.value} on {lost.by}; both keep the domain"
     )
-    command = f"certmesh guest names {lost.value} --remove {subject}"
-    revoke = f"certmesh guest revoke {lost.value}"
+    command = f"certmesh device names {lost.value} --remove {subject}"
+    revoke = f"certmesh device revoke {lost.value}"
     return summary, (f"if only one should: {command}; if that is its only name: {revoke}",)
 
 

@@ -197,7 +197,7 @@ def _evaluate_backup_rule(inputs: ComplianceInputs, now: UnixSeconds) -> Complia
 def _evaluate_member_certificate_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
     if inputs.expired:
         detail = f"expired: {_format_hosts(inputs.expired)}"
-        yield _make_rule_result("certificates", "fail", detail, "certmesh member show HOST")
+        yield _make_rule_result("certificates", "fail", detail, "certmesh host show HOST")
     else:
         yield _make_rule_result("certificates", "ok", f"all {inputs.members} are valid")
     if inputs.outside:

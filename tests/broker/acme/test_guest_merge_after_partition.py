@@ -76,7 +76,7 @@ def test_split_brain_merge_keeps_the_repeated_guest_and_revokes_the_first(home: 
             Service.CONSOLE, ListMergeConflictReviews(), MergeConflictListView
         ).reviews
         assert (review.kind, review.subject) == ("guest", "proxy")
-        assert "certmesh guest" in " ".join(review.todo)
+        assert "certmesh device" in " ".join(review.todo)
         states = {}
         for node in (birch, mesh["atlas"]):
             for serial in (older_serial, newer_serial):

@@ -181,7 +181,7 @@ def test_new_account_with_wrong_or_missing_eab_is_rejected(broker: InProcessBrok
         )
     with pytest.raises(EnrollmentClosedError) as found:
         broker.ask(Service.ACME, make_new_account_request(generate_account_key()), ACMEAccount)
-    assert "certmesh guest invite" in found.value.hint
+    assert "certmesh device invite" in found.value.hint
     assert broker.ask(Service.ACME, GetACMERequirements(), ACMEAccountRequirements).invited
 
 

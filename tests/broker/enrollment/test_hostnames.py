@@ -270,7 +270,7 @@ def test_member_that_an_older_version_named_after_an_ip_address_can_be_renamed(
     rename_without_validation(mesh, "127.0.0.3", ("127.0.0.3", "wiki.home.internal"))
     with pytest.raises(NameNotAllowedError, match="parse the name as an IP address") as refused:
         renew_member_certificate(mesh, "cedar", "127.0.0.3")
-    assert "certmesh member rename 127.0.0.3 NEW" in refused.value.hint
+    assert "certmesh host rename 127.0.0.3 NEW" in refused.value.hint
     request = RenameMember("127.0.0.3", "oak", "ann")
     mesh["atlas"].ask(Service.CONSOLE, request, MemberView)
     names = ["oak.home.internal", "oak.local", "127.0.0.3", "wiki.home.internal"]
@@ -309,7 +309,7 @@ def test_member_given_too_many_sans_by_an_older_version_can_be_repaired(
     rename_without_validation(mesh, "w", ("w.home.internal", "w.local", *sites))
     with pytest.raises(NameNotAllowedError, match="w has 65 names") as refused:
         renew_member_certificate(mesh, "cedar", "w")
-    assert "certmesh member names w --remove NAME" in refused.value.hint
+    assert "certmesh host names w --remove NAME" in refused.value.hint
     request = (
         ChangeMemberSANs("w", (), ("w.local",), "ann")
         if way == "names"

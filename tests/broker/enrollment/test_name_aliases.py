@@ -195,7 +195,7 @@ def test_invite_list_marks_rejoin_invites(broker: InProcessBroker) -> None:
 def test_lookup_by_host_name_returns_the_member_that_had_the_name_most_recently(
     broker: InProcessBroker,
 ) -> None:
-    """Otherwise `member revoke --wait` would report on an older revocation."""
+    """Otherwise `host revoke --wait` would report on an older revocation."""
     elder = enroll_host_by_invite(broker, "elder")
     younger = enroll_host_by_invite(broker, "nas")
     broker.ask(

@@ -38,7 +38,7 @@ def test_cloned_ca_key_holder_is_reported_in_the_status_of_every_ca_key_holder(
     for node in (mesh["atlas"], mesh["birch"], copy):
         (warning,) = get_cloned_node_warnings(node)
         assert warning.startswith(f"two machines run as {host}")
-        assert f"certmesh member revoke {host}" in warning
+        assert f"certmesh host revoke {host}" in warning
 
 
 @pytest.mark.long

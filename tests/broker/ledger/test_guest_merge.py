@@ -89,7 +89,7 @@ def test_older_of_two_guests_with_same_name_wins_and_conflict_is_listed(
     line = describe_merge_conflict_review(ledger, ledger.reviews(9)[0])
     assert line.kind == "guest"
     assert line.said.startswith(f"{TV} was assigned twice")
-    assert f"guest make {'hub' if stays == '92' else 'screen'} " in line.todo[0]
+    assert f"device make {'hub' if stays == '92' else 'screen'} " in line.todo[0]
 
 
 def test_guest_revoked_in_a_label_conflict_is_advised_to_use_a_new_label(ledger: Ledger) -> None:
@@ -97,7 +97,7 @@ def test_guest_revoked_in_a_label_conflict_is_advised_to_use_a_new_label(ledger:
     merge_former_primary_records(ledger, make_guest_created_record("92", "tv", FAX), at=NOW + 9)
     line = describe_merge_conflict_review(ledger, ledger.reviews(9)[0])
     assert "tv from boreas was revoked" in line.said
-    assert "guest make NEW-LABEL " in line.todo[0]
+    assert "device make NEW-LABEL " in line.todo[0]
 
 
 def test_split_brain_merge_keeps_all_guests_whose_names_do_not_conflict(ledger: Ledger) -> None:

@@ -29,7 +29,7 @@ from tests.support.mesh.notification_helpers import (
     run_notification_checks,
 )
 
-SIGN_COMMAND = "certmesh guest sign tv CSR"
+SIGN_COMMAND = "certmesh device sign tv CSR"
 
 
 def issue_guest_certificate(node: InProcessNode) -> None:
@@ -95,8 +95,8 @@ def test_each_new_acme_account_of_guest_is_notified_once(home: Path) -> None:
             "a new ACME client registered with the EAB key of device proxy",
             "from 10.0.0.9: test/1",
             (
-                "certmesh guest show proxy; if you do not recognize a client: "
-                "certmesh guest revoke proxy"
+                "certmesh device show proxy; if you do not recognize a client: "
+                "certmesh device revoke proxy"
             ),
         )
         assert list_guest_registered_notifications(atlas) == [expected]

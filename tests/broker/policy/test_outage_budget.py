@@ -142,7 +142,7 @@ def test_outage_budget_is_not_met_without_certificates() -> None:
 
 
 ADVICE_CASES: list[tuple[dict[str, Any], str]] = [
-    ({"delivery": "away"}, "permanently offline, run: certmesh member revoke pi"),
+    ({"delivery": "away"}, "permanently offline, run: certmesh host revoke pi"),
     (
         {"delivery": "stale", "served_detail": "port 443 still serves 01"},
         "pi serves an old certificate (port 443 still serves 01): certmesh hook log, on pi",

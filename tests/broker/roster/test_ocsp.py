@@ -121,7 +121,7 @@ def test_neither_side_of_a_split_pair_says_good_until_an_operator_decides(
     assert get_warning(cluster, "birch") == ""  # the responder is off
     for node in (atlas, birch):
         enable_responder(node)
-    assert get_warning(cluster, "atlas").endswith("certmesh member revoke HOST")
+    assert get_warning(cluster, "atlas").endswith("certmesh host revoke HOST")
     assert get_warning(cluster, "birch").endswith("certmesh standby promote")
     birch.ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
     revoke(atlas.broker, birch.peer.serial)
@@ -188,7 +188,7 @@ def test_restored_primary_waits_for_the_member_that_knows_more(
     cluster.restore("atlas", backup)
     assert set(watch(cluster, lost, 12)) == {"recovering"}
     enable_responder(cluster["atlas"])
-    assert get_warning(cluster, "atlas", "ocsp.recovering").endswith("member revoke cedar")
+    assert get_warning(cluster, "atlas", "ocsp.recovering").endswith("host revoke cedar")
     cluster["cedar"].down = False
     answers = watch(cluster, lost, 12)
     assert ("good" in answers, answers[-1]) == (False, "revoked")

@@ -422,7 +422,7 @@ def test_member_cannot_take_the_name_of_a_revoked_host_until_that_name_is_reinst
     atlas.ask(Service.CONSOLE, RevokeMember("elm", "stolen", "ann"), RevocationAnswer)
     with pytest.raises(ConflictError) as refused:
         rename_member(mesh, "cedar", "elm")
-    assert "member reinstate elm" in refused.value.hint
+    assert "host reinstate elm" in refused.value.hint
     atlas.ask(Service.CONSOLE, ReinstateMember("elm", "ann"), Ack)
     assert rename_member(mesh, "cedar", "elm").member.host == "elm"
 

@@ -211,7 +211,7 @@ def test_member_with_a_bundle_from_an_earlier_term_is_not_counted_as_enforcing(
 def test_revoking_a_guest_as_a_member_suggests_guest_revoke(make_mesh: MakeMesh) -> None:
     mesh = make_mesh()
     sign(mesh.primary().broker, "laptop", "laptop.home.internal")
-    for name, command in (("laptop", "guest revoke laptop"), ("nobody", "member list")):
+    for name, command in (("laptop", "device revoke laptop"), ("nobody", "host list")):
         with pytest.raises(NotFoundError) as error:
             revoke_member(mesh, name)
         assert command in error.value.hint

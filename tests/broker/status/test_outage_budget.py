@@ -89,7 +89,7 @@ def test_member_that_stops_renewing_is_reported_as_breaking_the_outage_budget(
     outage = get_outage_budget_status(mesh)
     assert (outage.met, outage.weakest, outage.short_members) == (False, "cedar", 1)
     assert outage.survives_until == end
-    assert "certmesh member revoke cedar" in outage.advice
+    assert "certmesh host revoke cedar" in outage.advice
     assert has_status_warning(
         mesh,
         "the outage budget of 7d is not met: cedar expires within that time",

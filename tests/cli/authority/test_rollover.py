@@ -138,7 +138,7 @@ def test_rollover_finish_requires_confirmation_except_for_dry_run(certmesh: Cert
 @pytest.mark.usefixtures("ready_to_finish")
 def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(certmesh: Certmesh) -> None:
     result = certmesh("ca", "rollover", "finish", "--yes")
-    assert "guest revoke DEVICE --account ID" in " ".join(result.err.split())
+    assert "device revoke DEVICE --account ID" in " ".join(result.err.split())
 
 
 @pytest.mark.usefixtures("older_mesh")

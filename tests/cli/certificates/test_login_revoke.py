@@ -47,7 +47,7 @@ def test_every_kind_of_access_ends(real_broker, certmesh, home, person):
 def test_host_is_only_named_and_sign_in_is_not_needed(real_mesh, certmesh):
     issue(real_mesh["atlas"].broker, "nas-phone")
     done = certmesh("login", "revoke", "nas", "--also=nas-phone", "--also=nas", "--yes")
-    assert (done.status, "member revoke nas" in done.err) == (Exit.ATTENTION, True)
+    assert (done.status, "host revoke nas" in done.err) == (Exit.ATTENTION, True)
     assert certmesh("guest", "list", "--json").body["guests"] == []
 
 
@@ -58,7 +58,7 @@ def test_yes_confirms_no_guess(real_broker, certmesh, words):
     done = certmesh("login", "revoke", *words.split(), "--yes")
     assert done.status == Exit.ATTENTION
     assert ("ssh revoke dana-marie" in done.err) == ("--keep" not in words)
-    assert "guest revoke phone-dana-marie" in done.err
+    assert "device revoke phone-dana-marie" in done.err
 
 
 def test_each_guess_is_confirmed_by_itself(real_broker, certmesh, monkeypatch):
@@ -186,7 +186,7 @@ def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkey
 def test_hint_revokes_a_name_that_a_restore_lost(certmesh, monkeypatch, group):
     restored_at = wall_clock_s() - 3_600
     monkeypatch.setattr(NodeState, "restored_at", lambda _: restored_at)
-    command = "guest revoke tablet --force"
+    command = "device revoke tablet --force"
     assert command in certmesh(group, "revoke", "tablet", "--yes").err
     for changed in (True, False):
         done = certmesh(*command.split(), "--yes", "--json")

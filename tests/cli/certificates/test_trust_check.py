@@ -1,4 +1,4 @@
-"""`trust check`, and what `guest revoke` reports about the nodes that run the check."""
+"""`trust check`, and what `device revoke` reports about the nodes that run the check."""
 
 from ipaddress import ip_address
 from pathlib import Path

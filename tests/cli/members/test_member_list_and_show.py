@@ -1,4 +1,4 @@
-"""`certmesh member list` and `member show`: filters, paging and certificate state."""
+"""`certmesh host list` and `host show`: filters, paging and certificate state."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""The commands `member rename`, `member names`, `member reinstate` and `invite --rejoin`."""
+"""The commands `host rename`, `host names`, `host reinstate` and `invite --rejoin`."""
 
 import pytest
 

@@ -23,7 +23,7 @@ WEB = ServiceCertificateConfig(
     "web", ("upload", "s3cret"), place=PLACE, owner="www-data", unit="nginx", key="rsa2048"
 )
 SETUP = (
-    "member names atlas --add files.home.arpa --yes",
+    "host names atlas --add files.home.arpa --yes",
     "cert grant mqtt --to atlas --name mqtt.home.arpa --use client --lifetime 10d",
     "cert grant web --to atlas --name wiki.home.arpa --name atlas.local --share",
 )
@@ -63,7 +63,7 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
             re.findall(r"^  sudo certmesh (.*)", part, re.MULTILINE)
             for part in advice.split("on the new machine")
         )
-        listed = run("birch", "member show atlas --json").body["replacement"]
+        listed = run("birch", "host show atlas --json").body["replacement"]
         assert "standby nominate atlas" in here[-1]
         assert len(listed) == len(here + there)
         mesh.join("atlas", 9, rejoin=True)

@@ -61,7 +61,7 @@ class Operator:
 
     def report(self, host="cedar", on=""):
         self.mesh[host].down = True
-        return self.run(f"member revoke {host} --stolen", on)
+        return self.run(f"host revoke {host} --stolen", on)
 
     def remedy(self, on=""):
         node = self.mesh[on] if on else self.mesh.primary()
@@ -142,9 +142,9 @@ def test_remedies_lead_to_the_cure(mesh, operator):
 
 def test_retired_standby_is_no_problem_until_reported_and_can_be_dismissed(operator):
     operator.run("standby remove cedar")
-    operator.run("member revoke cedar --stolen --dry-run")
-    warning = operator.attempt("member revoke cedar --reason retired").err
-    assert "member revoke cedar --stolen" in warning
+    operator.run("host revoke cedar --stolen --dry-run")
+    warning = operator.attempt("host revoke cedar --reason retired").err
+    assert "host revoke cedar --stolen" in warning
     assert not operator.remedy()
     for _ in range(2):
         assert [operator.report()["changed"] for _ in range(2)] == [True, False]
@@ -155,7 +155,7 @@ def test_retired_standby_is_no_problem_until_reported_and_can_be_dismissed(opera
 
 
 @pytest.mark.parametrize(
-    "line", ["member revoke cedar --reason Stolen", "cert revoke {} --compromised"]
+    "line", ["host revoke cedar --reason Stolen", "cert revoke {} --compromised"]
 )
 def test_reason_reports_a_theft(mesh, operator, line):
     result = operator.run(line.format(mesh["cedar"].peer.serial))
@@ -295,7 +295,7 @@ def restore(mesh, file):
 
 @pytest.mark.parametrize("is_in_backup", [False, True])
 def test_restore_keeps_the_report_or_asks_for_it(mesh, operator, is_in_backup):
-    operator.run("member revoke borea")
+    operator.run("host revoke borea")
     if is_in_backup:
         operator.report()
     file = backup_helpers.take_backup(mesh["atlas"].broker)
@@ -309,16 +309,14 @@ def test_restore_keeps_the_report_or_asks_for_it(mesh, operator, is_in_backup):
 
 
 def test_restored_primary_reports_the_machine_that_it_replaced(mesh, operator):
-    operator.run("member revoke borea")
-    operator.run("member revoke cedar")
-    assert operator.attempt("member revoke pi --replaced").status == 2
-    assert (
-        operator.attempt("member revoke pi --stolen --replaced --json").body["code"] == "not_found"
-    )
+    operator.run("host revoke borea")
+    operator.run("host revoke cedar")
+    assert operator.attempt("host revoke pi --replaced").status == 2
+    assert operator.attempt("host revoke pi --stolen --replaced --json").body["code"] == "not_found"
     restore(mesh, backup_helpers.take_backup(mesh["atlas"].broker))
     assert not operator.remedy()
-    assert "--stolen --replaced" in operator.attempt("member revoke atlas --stolen").err
-    line = "member revoke atlas --stolen --replaced"
+    assert "--stolen --replaced" in operator.attempt("host revoke atlas --stolen").err
+    line = "host revoke atlas --stolen --replaced"
     assert [operator.run(line)["changed"] for _ in range(2)] == [True, False]
     assert operator.remedy()
     assert mesh["atlas"].broker.ledger.member_by_host("atlas").state == "active"

@@ -1,4 +1,4 @@
-"""The commands `audit export`, `audit verify`, `member reach` and `status --compliance`."""
+"""The commands `audit export`, `audit verify`, `host reach` and `status --compliance`."""
 
 import json
 import os

@@ -135,4 +135,4 @@ def test_list_says_how_to_certify_an_address_that_the_certificate_lacks(
     certmesh("dashboard", "enable", "--port", str(site.port))
     certmesh("member", "names", "atlas", "--remove", "127.0.0.1", "--yes")
     (repair,) = certmesh("dashboard", "list", "--json").body["address"]["repairs"]
-    assert repair.endswith("member names atlas --add 127.0.0.1")
+    assert repair.endswith("host names atlas --add 127.0.0.1")

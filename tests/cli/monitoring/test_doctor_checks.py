@@ -267,7 +267,7 @@ def test_addresses_conflict_only_if_bind_addresses_overlap(
 def test_host_name_mismatch_suggests_rename_for_members_only() -> None:
     member = status(node=node(role="member", host="nas"))
     (found,) = failover.evaluate_host_name_mismatch(member, "birch")
-    assert (found.state, found.hint.endswith("member rename nas birch")) == ("skip", True)
+    assert (found.state, found.hint.endswith("host rename nas birch")) == ("skip", True)
     assert not list(failover.evaluate_host_name_mismatch(member, "nas"))
     assert not list(
         failover.evaluate_host_name_mismatch(status(node=node(role="standby")), "birch")

@@ -258,7 +258,7 @@ def test_leave_with_unreachable_ca_requires_force(
     forced = certmesh("--yes", "leave", "--force")
     assert forced.status == Exit.OK
     assert "still lists nas" in forced.err
-    assert "certmesh member revoke nas" in forced.err
+    assert "certmesh host revoke nas" in forced.err
     assert find_private_key_files(member_node_paths.home) == []
 
 

@@ -83,7 +83,7 @@ def test_unknown_command_gets_a_suggestion_for_a_typo_but_not_for_another_verb(
     assert "'status'" in certmesh("statsu").err
     assert "'remove'" in certmesh("hook", "remov").err
     assert "remove" not in certmesh("hook", "revoke").err
-    assert "guest make" in certmesh("guest", "renew", "phone").err
+    assert "device make" in certmesh("guest", "renew", "phone").err
 
 
 def test_tables_of_guessed_commands_and_commands_tolerating_bad_settings_match_the_cli() -> None:

@@ -89,7 +89,7 @@ def test_detect(uid: int, variables: dict[str, str], prefixes: tuple[str, str]) 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("under_sudo")
-@pytest.mark.parametrize("line", ["member show nobody", "guest show nobody", "status"])
+@pytest.mark.parametrize("line", ["host show nobody", "device show nobody", "status"])
 @pytest.mark.parametrize("option", ["--home", "--node"])
 def test_printed_hint_runs(
     line: str, option: str, real_broker: InProcessBroker, home: Path

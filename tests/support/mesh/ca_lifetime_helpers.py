@@ -84,7 +84,7 @@ def reissue_intermediate(
 def issue_server_certificate(
     node: InProcessNode, label: str, *names: str, csr: bytes = b""
 ) -> IssuedCertificateChain:
-    """Do the equivalent of `certmesh guest sign` on a node."""
+    """Do the equivalent of `certmesh device sign` on a node."""
     request = IssueGuestCertificate(label, csr or make_csr(label), names, None, 0, "csr", "ann")
     return node.ask(Service.CONSOLE, request, GuestCertificateIssued).issued
 

@@ -199,7 +199,7 @@ def test_acme_credentials_match_the_command_and_a_revoked_guest_stays_listed(
     page.get_by_label("ACME client").select_option("caddy")
     page.get_by_role("button", name="Create credentials").click()
     config = page.locator("#config pre").text_content()
-    assert config.splitlines() == run(hosts, "guest invite proxy --for caddy").splitlines()
+    assert config.splitlines() == run(hosts, "device invite proxy --for caddy").splitlines()
     page.get_by_role("link", name="Done").click()
     page.get_by_text("Revoke proxy…").click()
     page.get_by_label("Reason").fill("replaced")

@@ -61,7 +61,7 @@ def test_ip_addresses_outside_the_networks_in_the_policy_are_rejected(address: s
 def test_disallowed_addresses_are_dropped_and_an_error_is_raised_if_none_remain() -> None:
     found = ["fe80::5", "::ffff:10.0.0.5", "127.0.0.1"]
     assert filter_allowed_addresses("nas.home.arpa", found, PRIVATE_NETWORKS) == ["10.0.0.5"]
-    with pytest.raises(ChallengeError, match=r"127\.0\.1\.1 is a loopback address.*guest names"):
+    with pytest.raises(ChallengeError, match=r"127\.0\.1\.1 is a loopback address.*device names"):
         filter_allowed_addresses("nas.home.arpa", ["127.0.1.1"], PRIVATE_NETWORKS)
     with pytest.raises(ChallengeError, match="has no address") as found_none:
         filter_allowed_addresses("nas.home.arpa", [], PRIVATE_NETWORKS)

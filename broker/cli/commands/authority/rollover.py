@@ -192,8 +192,8 @@ def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
         f"earlier backups restore the old CA, which will no longer be trusted; {advice}"
     )
     ctx.screen.print_note(
-        "ACME accounts carry over; if an EAB key may have been copied, check certmesh guest show "
-        "DEVICE, and revoke unknown accounts: certmesh guest revoke DEVICE --account ID"
+        "ACME accounts carry over; if an EAB key may have been copied, check certmesh device show "
+        "DEVICE, and revoke unknown accounts: certmesh device revoke DEVICE --account ID"
     )
     return Exit.OK
 

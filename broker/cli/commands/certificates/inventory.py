@@ -168,7 +168,7 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
             )
         _reject_bare_service(ctx, target)
         hint = "give a certificate's file or serial; to revoke a device by name: "
-        raise StorageError(error.detail, hint=hint + "certmesh guest revoke DEVICE") from None
+        raise StorageError(error.detail, hint=hint + "certmesh device revoke DEVICE") from None
     if len(target) < SERIAL_DIGITS_MIN and not der:
         _reject_bare_service(ctx, target)  # `db` is also a serial number
     api = ctx.create_api_client()
@@ -264,6 +264,6 @@ def _print_revocation_follow_up_notes(
         command = ctx.format_command(f"invite create {host}")
         ctx.screen.print_note(f"to let {host} join again: {command}")
     if entry.kind == "guest" and entry.method == "acme":
-        command = ctx.format_command(f"guest revoke {entry.holder}")
+        command = ctx.format_command(f"device revoke {entry.holder}")
         ctx.screen.print_note(f"its ACME client can order another; to prevent that: {command}")
     ctx.screen.print_note(output.CRL_NOTE)

@@ -134,7 +134,7 @@ def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None
         ctx.screen.warn(
             ProblemCode.ACCESS_REMAINS,
             f"the CA cannot list devices that were added {when}; if {person} has one under "
-            "another name: " + ctx.format_command("guest revoke DEVICE --force"),
+            "another name: " + ctx.format_command("device revoke DEVICE --force"),
             person,
         )
 
@@ -142,7 +142,7 @@ def _report_lost_devices(ctx: CLIContext, view: AccessView, person: str) -> None
 def _list_access(api: APIClient, person: str) -> AccessView:
     advice = (
         "upgrade the primary if it runs an older release, or use `login block`, `ssh revoke`, "
-        "`guest revoke` and `token revoke`"
+        "`device revoke` and `token revoke`"
     )
     try:
         return api.call(ListAccess(person))

@@ -50,7 +50,7 @@ def revoke(
         raise click.UsageError("specify either LABEL or --key")
     if host and label:
         raise click.UsageError(
-            f"--host needs --key; to revoke a host: certmesh member revoke {label}"
+            f"--host needs --key; to revoke a host: certmesh host revoke {label}"
         )
     key_hash = None
     if re.fullmatch(r"SHA256:[A-Za-z0-9+/]{43}", key):

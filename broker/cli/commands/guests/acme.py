@@ -98,7 +98,7 @@ def _print_acme_enable_result(
 ) -> None:
     _print_endpoint_summary(ctx, endpoint)
     ctx.screen.print_note(f"open TCP port {endpoint.port} in any firewall {change.scope}")
-    invite = ctx.format_command("guest invite LABEL --name NAME --for caddy")
+    invite = ctx.format_command("device invite LABEL --name NAME --for caddy")
     ctx.screen.print_note(f"to set up a client: {invite}")
 
 

@@ -1,4 +1,4 @@
-"""`certmesh guest`: certificates for devices, proxies and phones that run no node."""
+"""`certmesh device`: certificates for devices, proxies and phones that run no node."""
 
 import shlex
 from contextlib import suppress
@@ -323,7 +323,7 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
         return
     if not guests:
         ctx.screen.print_note(
-            "no devices yet; to add one: certmesh guest make NAME, or certmesh guest sign"
+            "no devices yet; to add one: certmesh device make NAME, or certmesh device sign"
         )
         return
     now = wall_clock_s()

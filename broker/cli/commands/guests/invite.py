@@ -1,4 +1,4 @@
-"""`certmesh guest invite`: create EAB credentials and a configuration for an ACME client."""
+"""`certmesh device invite`: create EAB credentials and a configuration for an ACME client."""
 
 import shlex
 from functools import partial
@@ -108,7 +108,7 @@ def invite(
             f"for a complete configuration, add --for {'|'.join(acme_client_configs.CLIENTS)}"
         )
     ctx.screen.print_note(
-        f"to revoke this key: {ctx.format_command(f'guest revoke {invitation.label}')}"
+        f"to revoke this key: {ctx.format_command(f'device revoke {invitation.label}')}"
     )
     _report_if_acme_disabled(ctx, invitation.door.port)
     return finish()

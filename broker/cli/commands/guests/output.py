@@ -1,4 +1,4 @@
-"""Options, texts and file I/O shared by the `certmesh guest` commands and `cert revoke`."""
+"""Options, texts and file I/O shared by the `certmesh device` commands and `cert revoke`."""
 
 import os
 from collections.abc import Sequence
@@ -67,7 +67,7 @@ def choose_output_files(
     if is_pkcs12_name and not has_key:
         raise click.UsageError(
             f"a {extension} file needs the private key, which a CSR does not include; use "
-            "-o FILE.pem, or certmesh guest make"
+            "-o FILE.pem, or certmesh device make"
         )
     chosen = form or _infer_format(extension, has_key=has_key)
     if chosen == "p7b" and has_key:

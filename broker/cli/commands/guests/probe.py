@@ -1,4 +1,4 @@
-"""`certmesh guest probe`: have the CA verify which certificate a device serves."""
+"""`certmesh device probe`: have the CA verify which certificate a device serves."""
 
 from collections.abc import Sequence
 
@@ -41,7 +41,7 @@ guest_probe_option = probe_option(
 def probe(ctx: CLIContext, *, label: str, add: tuple[str, ...], remove: tuple[str, ...]) -> int:
     """Check which certificate a device serves.
 
-    Example:  certmesh guest probe printer --add tcp://printer.home.arpa:443
+    Example:  certmesh device probe printer --add tcp://printer.home.arpa:443
 
     Expiry warnings then follow the certificate that the device serves, not the newest one issued.
     Exit status of a check without options: 0 if every target is current, 3 if one needs attention,
@@ -133,11 +133,11 @@ def add_or_suggest_probes(
         command = _format_add_command(ctx, label, names)
         ctx.screen.print_note(f"to have the CA verify what it serves: {command}")
     else:
-        command = ctx.format_command(f"guest probe {label}")
+        command = ctx.format_command(f"device probe {label}")
         ctx.screen.print_note(f"once it is installed, verify it: {command}")
     return Exit.OK
 
 
 def _format_add_command(ctx: CLIContext, label: str, names: Sequence[str]) -> str:
     host = next(filter(is_dns_name, names), "HOST")
-    return ctx.format_command(f"guest probe {label} --add tcp://{host}:443")
+    return ctx.format_command(f"device probe {label} --add tcp://{host}:443")

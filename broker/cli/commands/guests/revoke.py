@@ -1,4 +1,4 @@
-"""`certmesh guest revoke`."""
+"""`certmesh device revoke`."""
 
 import re
 
@@ -98,7 +98,8 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
     if account and not any(client.account_id for client in view.clients):
         # An older release would ignore the account and revoke the whole guest.
         raise NotFoundError(
-            f"{label} has no ACME account {account}", hint=ctx.format_command(f"guest show {label}")
+            f"{label} has no ACME account {account}",
+            hint=ctx.format_command(f"device show {label}"),
         )
     entry = view.guest
     where = f" It runs on {entry.owner} as {', '.join(entry.names)}." if entry.owner else ""
@@ -107,7 +108,7 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
     if result is not None and not ctx.json:
         ctx.screen.line(f"revoked {target}")
         if account:
-            command = ctx.format_command(f"guest revoke {label}")
+            command = ctx.format_command(f"device revoke {label}")
             ctx.screen.print_note(f"its EAB key can still register accounts; to end it: {command}")
         ctx.screen.print_note(CRL_NOTE)
     if not serial:
@@ -118,5 +119,5 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
 def _parse_hex(text: str, option: str) -> str:
     digits = text.lower().replace(":", "")
     if text and not re.fullmatch(r"[0-9a-f]{1,128}", digits):
-        raise click.UsageError(f"{option} takes hex digits, as shown by `certmesh guest show`")
+        raise click.UsageError(f"{option} takes hex digits, as shown by `certmesh device show`")
     return digits

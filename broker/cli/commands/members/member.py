@@ -1,4 +1,4 @@
-"""`certmesh member`: list, revoke, reinstate and rename members."""
+"""`certmesh host`: list, revoke, reinstate and rename members."""
 
 from contextlib import suppress
 from functools import partial

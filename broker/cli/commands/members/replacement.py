@@ -22,7 +22,7 @@ def note_what_rejoining_ends(ctx: CLIContext, invite: CreateInviteBody) -> None:
     ):  # there is no such member, or the caller may only invite
         return
     except MeshError as error:
-        show = ctx.format_command(f"member show {invite.host}")
+        show = ctx.format_command(f"host show {invite.host}")
         ctx.screen.print_note(
             f"cannot list the services that rejoining ends ({error.detail}); first run: {show}"
         )

@@ -79,7 +79,7 @@ def _format_expiry(member: MemberListEntry, now: int) -> str:
 
 
 def build_member_detail_rows(member: MemberListEntry, now: int) -> list[tuple[str, str]]:
-    """Return the (label, value) rows for `member show`."""
+    """Return the (label, value) rows for `host show`."""
     return [
         ("host", member.host),
         ("member", member.member_id),

@@ -89,7 +89,7 @@ class ListResult(msgspec.Struct, frozen=True):
 def _parse_serial(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str:
     digits = (text or "").lower().replace(":", "")
     if text is not None and not re.fullmatch(r"[0-9a-f]{1,128}", digits):
-        raise click.BadParameter("use hex digits, as shown by `certmesh guest show PERSON`")
+        raise click.BadParameter("use hex digits, as shown by `certmesh device show PERSON`")
     return digits
 
 
@@ -287,7 +287,7 @@ def _print_grant_result(ctx: CLIContext, person: str, result: GrantResult) -> No
 def withdraw(ctx: CLIContext, *, person: str, serial: str) -> int:
     """End a person's access to the dashboard.
 
-    The certificates stay valid for other services. For a lost device, use `certmesh guest revoke`.
+    The certificates stay valid for other services. For a lost device, use `certmesh device revoke`.
     """
     subject = f"certificate {serial} of {person}" if serial else person
     if not ask_yes_no(ctx, f"Withdraw the dashboard access of {subject}?"):
@@ -350,7 +350,7 @@ def _build_address(ctx: CLIContext, endpoints: ACMEEndpointsView) -> DashboardAd
     addresses = {node.host: node.addresses[0] for node in endpoints.holders if node.addresses}
     node_urls = {host: f"https://{join_host_port(at, port)}/" for host, at in addresses.items()}
     repairs = tuple(
-        ctx.format_command(f"member names {host} --add {addresses[host]}")
+        ctx.format_command(f"host names {host} --add {addresses[host]}")
         for host in endpoints.address_missing
     )
     if not endpoints.name:

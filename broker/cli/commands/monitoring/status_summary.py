@@ -155,7 +155,7 @@ def _describe_hosts(view: StatusView) -> str:
         for label, names in sorted(groups.items(), key=lambda group: group[0].tone == "good")
     ]
     if (more := view.member_count - sum(map(len, groups.values()))) > 0:
-        parts.append(f"{more} more: certmesh member list")
+        parts.append(f"{more} more: certmesh host list")
     return "; ".join(parts)
 
 

@@ -231,7 +231,7 @@ def _find_membership_for_reusable_invite(
     current, name = load_own_membership(ctx), _get_own_name(node)
     if current.mesh_id != ticket.mesh:
         return None
-    if name in {current.host, ctx.settings.node.name}:  # they differ after `member rename`
+    if name in {current.host, ctx.settings.node.name}:  # they differ after `host rename`
         if again and not idempotency.was_joined_with_invite(current, ticket):
             return None  # a node that is not running cannot tell whether it was revoked
         settings = node.requested_settings()
@@ -521,7 +521,7 @@ def _print_note_if_certificate_has_no_ip(ctx: CLIContext, host: str) -> None:
             ctx.screen.print_note(
                 "the certificate has no IP address, because the CA saw this host at an address "
                 "that it cannot certify for it; to add one, run on the primary: "
-                f"certmesh member names {host} --add {addresses[0]}"
+                f"certmesh host names {host} --add {addresses[0]}"
             )
 
 
@@ -531,5 +531,5 @@ def _print_note_if_hostname_differs(ctx: CLIContext, host: str) -> None:
     if not rejoin_hint.is_named_after(host, machine):
         ctx.screen.print_note(
             f"this machine's hostname is {machine}, but its mesh name is {host}; if no other host "
-            f"has that name, you can run on the primary: certmesh member rename {host} {machine}"
+            f"has that name, you can run on the primary: certmesh host rename {host} {machine}"
         )

@@ -176,7 +176,7 @@ def _notify_ca_of_leave(ctx: CLIContext, membership: Membership, *, force: bool)
         ctx.screen.warn(
             ProblemCode.NODE_LEAVE_UNREPORTED,
             f"the CA was not notified ({error.detail}) and still lists {membership.host}; on the "
-            f"primary, run: certmesh member revoke {membership.host}",
+            f"primary, run: certmesh host revoke {membership.host}",
         )
         return False
     return True

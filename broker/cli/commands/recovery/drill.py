@@ -110,7 +110,7 @@ def _check_members_outlast_ca_outage(ctx: CLIContext) -> DrillCheckResult:
     weakest = outage.deployment or outage.weakest
     first = f"the {outage.ends_first} of {weakest}" if weakest else "nothing"
     detail = f"{first} expires first, in {remaining} (budget {format_duration(outage.budget_s)})"
-    hint = outage.advice or ctx.format_command("member list --sort expiry")
+    hint = outage.advice or ctx.format_command("host list --sort expiry")
     return DrillCheckResult("continuity", "ok" if outage.met else "warn", detail, hint)
 
 

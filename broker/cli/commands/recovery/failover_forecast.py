@@ -254,14 +254,14 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         if until is None:
             return DrillCheckResult("without any CA", "warn", "no host has a certificate yet")
         if until <= self.now:
-            hint = "to see which one: certmesh member list"
+            hint = "to see which one: certmesh host list"
             return DrillCheckResult("without any CA", "fail", "a certificate has expired", hint)
         detail = (
             f"all hosts keep working until {format_rfc3339(until)} "
             f"({format_duration(until - self.now)})"
         )
         if (until - self.now) * 1000 < (self.takeover_ms or 0):
-            hint = "to see which certificate expires first: certmesh member list"
+            hint = "to see which certificate expires first: certmesh host list"
             return DrillCheckResult(
                 "without any CA", "warn", f"{detail}, but a failover takes longer", hint
             )

@@ -195,7 +195,7 @@ def remove(ctx: CLIContext, *, host: str) -> int:
         {"host": host, "changed": removed is not None},
     )
     if removed is not None:
-        command = ctx.format_command(f"member revoke {host} --stolen")
+        command = ctx.format_command(f"host revoke {host} --stolen")
         ctx.screen.print_note(
             f"if it received the CA key, it may still have a copy; to report a theft: {command}"
         )
