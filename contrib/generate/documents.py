@@ -40,8 +40,8 @@ from tests.support.allowed import ALLOWED, EVERYONE
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 GENERATED_PAGES = (
-    DOCS / "failover.md",
-    DOCS / "security.md",
+    DOCS / "reference" / "failover.md",
+    DOCS / "reference" / "security.md",
     DOCS / "reference" / "metrics.md",
     DOCS / "reference" / "phases.md",
     *(

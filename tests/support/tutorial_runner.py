@@ -1,4 +1,4 @@
-"""Run the commands of docs/tutorial.md on some kind of machine, and check their output."""
+"""Run the commands of the tutorial on some kind of machine, and check their output."""
 
 import re
 import subprocess
@@ -10,14 +10,17 @@ from broker.runtime.exit_codes import Exit
 from tests.support.documented_commands import DocumentedCommand
 from tests.support.polling import eventually
 
-PAGE = Path(__file__).parents[2] / "docs" / "tutorial.md"
+_GUIDES = Path(__file__).parents[2] / "docs" / "guides"
+FIRST_PART = (_GUIDES / "tutorial.md").read_text(encoding="utf-8")
+SECOND_PART = (_GUIDES / "tutorial-failover.md").read_text(encoding="utf-8")
+TUTORIAL = FIRST_PART + SECOND_PART
 RETRY_TIMEOUT_S = 180.0
 """How long to retry a command until it shows the documented output."""
 SUCCESS_CODES = (Exit.OK, Exit.ATTENTION)
 """`status` exits with ATTENTION while a host is down."""
 
 _RETRIED = re.compile(
-    r"sudo (curl |certmesh (status|standby list|(host|member) reach|cert list|approval approve))"
+    r"sudo (curl |certmesh (status|standby list|host reach|cert list|approval approve))"
 )
 """Commands that show the effect of an earlier one, and are safe to repeat."""
 _WAITS = re.compile(r"sudo certmesh (up$|cert add )")
@@ -25,7 +28,7 @@ _WAITS = re.compile(r"sudo certmesh (up$|cert add )")
 
 def read_code_block(language: str) -> str:
     """Return the tutorial's only code block in this language."""
-    (block,) = re.findall(rf"```{language}\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+    (block,) = re.findall(rf"```{language}\n(.*?)```", TUTORIAL, re.DOTALL)
     return str(block)
 
 

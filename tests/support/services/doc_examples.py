@@ -1,4 +1,4 @@
-"""Extract code examples from docs/recipes.md and docs/clients.md, and adapt them for tests."""
+"""Extract code examples from the manual, and adapt them for tests."""
 
 import re
 from collections.abc import Mapping
@@ -6,8 +6,6 @@ from pathlib import Path
 from types import MappingProxyType
 
 DOCS = Path(__file__).parents[3] / "docs"
-RECIPES_PAGE = DOCS / "recipes.md"
-CLIENTS_PAGE = DOCS / "clients.md"
 NO_REPLACEMENTS: Mapping[str, str] = MappingProxyType({})
 _HOST_FILES = {
     r"(ca|crl|other-root)\.pem": "trust",
@@ -18,7 +16,7 @@ _SECTION = re.MULTILINE | re.DOTALL
 _BLOCK = re.compile(r"```(\w+)\n(.*?)```", re.DOTALL)
 
 
-def read_doc_code_blocks(heading: str, page: Path = RECIPES_PAGE) -> dict[str, str]:
+def read_doc_code_blocks(heading: str, page: Path) -> dict[str, str]:
     """Return the code blocks under a heading, keyed by language."""
     text = page.read_text(encoding="utf-8")
     section = re.search(rf"^##+ {re.escape(heading)}\n(.*?)(?=^##+ |\Z)", text, _SECTION)
@@ -27,9 +25,16 @@ def read_doc_code_blocks(heading: str, page: Path = RECIPES_PAGE) -> dict[str, s
     return dict(_BLOCK.findall(part))
 
 
+def read_recipe_block(recipe: str, language: str) -> str:
+    """Return the only code block in that language on a page of docs/recipes."""
+    text = (DOCS / "recipes" / f"{recipe}.md").read_text(encoding="utf-8")
+    [block] = [match[2] for match in _BLOCK.finditer(text) if match[1] == language]
+    return block
+
+
 def read_hook_settings() -> str:
     """Return the manual's TOML example of a hook and a probe."""
-    return read_doc_code_blocks("Hooks", DOCS / "renewal.md")["toml"]
+    return read_doc_code_blocks("Hooks", DOCS / "reference/renewal.md")["toml"]
 
 
 def adapt_doc_example_for_test(

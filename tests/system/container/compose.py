@@ -1,4 +1,4 @@
-"""Run the commands of docs/containers.md with Docker Compose against Podman.
+"""Run the commands of the container recipe with Docker Compose against Podman.
 
 Podman's API service runs in the network namespace of a simulated host, so that `network_mode: host`
 means that namespace.
@@ -16,7 +16,7 @@ from tests.system.container.podman import CONTRIB, IMAGE, run
 
 COMPOSE = os.environ.get("TEST_COMPOSE", "")
 CHECKOUT = CONTRIB.parents[1]
-MANUAL = (CHECKOUT / "docs" / "containers.md").read_text()
+MANUAL = (CHECKOUT / "docs" / "recipes" / "certmesh-container.md").read_text()
 
 
 def read_blocks(heading, language="sh"):

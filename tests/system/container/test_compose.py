@@ -1,4 +1,4 @@
-"""The Compose files, used as docs/containers.md describes. `make containers` runs these tests."""
+"""The Compose files, used as their recipe describes. `make containers` runs these tests."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Run the shell loop in docs/hosts.md, and check that it and other commands are idempotent."""
+"""Run the manual's enrollment script, and check that it and other commands are idempotent."""
 
 import json
 import re
@@ -11,7 +11,7 @@ from broker.runtime.exit_codes import Exit
 from tests.support.mesh.fake_hosts import ROOT, FakeHosts, create_fake_hosts
 from tests.support.ports import reserve_ports
 
-PAGE = ROOT / "docs" / "hosts.md"
+PAGE = ROOT / "docs" / "reference" / "enrollment.md"
 LOOP_HOSTS = ("nas", "pi")
 """The hosts that the shell loop enrolls."""
 

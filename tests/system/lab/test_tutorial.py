@@ -1,4 +1,4 @@
-"""Run docs/tutorial.md in several network layouts, with root nodes on lab hosts without systemd.
+"""Run the tutorial in several network layouts, with root nodes on lab hosts without systemd.
 
 tests/system/packaging/test_first_day.py runs all of it as written, with the package and the web
 servers.
@@ -22,7 +22,7 @@ from tests.support.documented_commands import (
 from tests.support.lab.host import LabHost
 from tests.support.lab.hosts import Lab, lab_skip_reason
 from tests.support.services.third_party_programs import find_program_or_skip_test
-from tests.support.tutorial_runner import PAGE, TutorialRunner, is_assignment, read_code_block
+from tests.support.tutorial_runner import TUTORIAL, TutorialRunner, is_assignment, read_code_block
 from tests.system.lab.avahi import run_avahi_daemon
 from tests.system.lab.network_layouts import NETWORKS, configure_host_network
 
@@ -110,17 +110,18 @@ def tutorial_runner(request: pytest.FixtureRequest) -> Iterator[LabTutorialRunne
 
 def test_tutorial_commands_produce_documented_output(tutorial_runner: LabTutorialRunner) -> None:
     find_program_or_skip_test("curl")
-    text = PAGE.read_text(encoding="utf-8")
     tutorial_runner.machine("birch")
     (Path(tutorial_runner.workdirs["birch"]) / "hello.py").write_text(read_code_block("python"))
-    without_packages = re.sub(r"## (Install|Serve a site) .*?(?=\n## )", "", text, flags=re.DOTALL)
+    without_packages = re.sub(
+        r"## (Install|Serve a site) .*?(?=\n## )", "", TUTORIAL, flags=re.DOTALL
+    )
     for step in parse_documented_commands(without_packages):
         tutorial_runner.run_step(step)
     assert not [log for log in tutorial_runner.logs if "conflict" in log.read_text()]
 
 
 def test_tutorial_shows_output_for_every_nonsilent_command() -> None:
-    steps = parse_documented_commands(PAGE.read_text(encoding="utf-8"))
+    steps = parse_documented_commands(TUTORIAL)
     silent = [step.line for step in steps if not step.expected_lines and not is_assignment(step)]
     assert {line.split()[1] for line in silent} == {"poweroff", "systemctl"}
-    assert len(extract_console_code_blocks(PAGE.read_text(encoding="utf-8"))) > 1
+    assert len(extract_console_code_blocks(TUTORIAL)) > 1

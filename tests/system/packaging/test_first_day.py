@@ -1,4 +1,4 @@
-"""Run docs/tutorial.md and the README as written, and visit their sites.
+"""Run the tutorial and the README as written, and visit their sites.
 
 The three machines run systemd and Debian's nginx, Caddy, polkit and sudo. An ordinary user types
 the commands, and every timer has its default.
@@ -25,7 +25,7 @@ from tests.support.packaging.debian_package import build_package, needs_debian_h
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
-from tests.support.tutorial_runner import PAGE, TutorialRunner, read_code_block
+from tests.support.tutorial_runner import FIRST_PART, SECOND_PART, TutorialRunner, read_code_block
 from tests.system.packaging.debian_host import (
     boot_host,
     install_debian_packages,
@@ -119,15 +119,13 @@ def runner(tmp_path: Path) -> Iterator[DebianTutorialRunner]:
 def test_tutorial_works_as_written_and_a_new_browser_trusts_its_sites(
     runner: DebianTutorialRunner, tmp_path: Path
 ) -> None:
-    text = PAGE.read_text(encoding="utf-8")
-    first_day, _, rest = text.partition("## Enroll a second host")
-    url, fingerprint = play_first_day(runner, parse_documented_commands(first_day))
+    url, fingerprint = play_first_day(runner, parse_documented_commands(FIRST_PART))
     check_new_browser_trusts_sites(runner, tmp_path, url, fingerprint)
     renew = DocumentedCommand(
         "birch", "sudo certmesh cert renew web", ("web renewed: ..., served",)
     )
     runner.run_step(renew)
-    for step in parse_documented_commands(rest):
+    for step in parse_documented_commands(SECOND_PART):
         runner.run_step(step)
         if "poweroff" in step.line:
             check_member_serves_root_and_crl_without_the_primary(runner, tmp_path, fingerprint)

@@ -1,4 +1,4 @@
-"""Set up a fleet as docs/fleet.md does, with real Ansible, cloud-init, systemd and the package.
+"""Set up a fleet as the recipes do, with real Ansible, cloud-init, systemd and the package.
 
 The tests share one mesh and run in order. Its hosts are containers on a bridge that has no route
 to anywhere else, and cloud-init reads nothing but its NoCloud seed directory.
@@ -86,9 +86,9 @@ PARALLEL_JOINS = """- hosts: all
 """
 
 
-def read_block(name: str) -> str:
-    """Return the code between `<!-- name -->` and `<!-- end -->` in the guide."""
-    text = (ROOT / "docs" / "fleet.md").read_text(encoding="utf-8")
+def read_block(recipe: str, name: str) -> str:
+    """Return the code between `<!-- name -->` and `<!-- end -->` in a recipe."""
+    text = (ROOT / "docs" / "recipes" / f"{recipe}.md").read_text(encoding="utf-8")
     return re.search(rf"<!-- {name} -->\n```\w+\n(.*?)```\n<!-- end -->", text, re.DOTALL)[1]
 
 
@@ -159,7 +159,9 @@ class Fleet:
         self.write(name, "/etc/cloud/cloud.cfg", CLOUD_CFG)
         self.write(name, f"{seed}/meta-data", f"instance-id: {name}\nlocal-hostname: {name}\n")
         self.write(
-            name, f"{seed}/user-data", read_block("user-data").replace("cm1:...", self.invite)
+            name,
+            f"{seed}/user-data",
+            read_block("cloud-init", "user-data").replace("cm1:...", self.invite),
         )
         output = host.run("sh", "-ec", RUN_CLOUD_INIT)
         result = json.loads(host.check_output("cat", "/var/lib/cloud/data/result.json"))["v1"]
@@ -179,8 +181,8 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
         "hosts": f"127.0.0.1 localhost\n{names}",
         "ssh": SSH,
         "ansible.cfg": ANSIBLE_CFG,
-        "inventory.yml": read_block("inventory"),
-        "site.yml": read_block("playbook"),
+        "inventory.yml": read_block("ansible", "inventory"),
+        "site.yml": read_block("ansible", "playbook"),
         "joins.yml": PARALLEL_JOINS,
     }
     for name, text in files.items():

@@ -1,4 +1,4 @@
-"""Run the client examples in docs/clients.md against a service that requires mutual TLS."""
+"""Run the client examples in docs/recipes against a service that requires mutual TLS."""
 
 import json
 import os
@@ -15,9 +15,8 @@ import pytest
 from tests.support.namespaces import needs_mount_namespace
 from tests.support.ports import reserve_ports
 from tests.support.services.doc_examples import (
-    CLIENTS_PAGE,
     adapt_doc_example_for_test,
-    read_doc_code_blocks,
+    read_recipe_block,
 )
 from tests.support.services.third_party_programs import (
     compile_go_program,
@@ -40,14 +39,16 @@ Command = Callable[[str, Path], list[str]]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    """Provide a node that runs the Python server from docs/recipes.md."""
+    """Provide a node that runs the Python server from docs/recipes."""
     created = create_and_start_node(PORT, f"tcp://127.0.0.1:{PORT}")
     workdir = Path(tempfile.mkdtemp(prefix="cmc-", dir="/tmp"))
     try:
         (workdir / "index.html").write_text(RESPONSE_BODY)
         script, log = workdir / "app.py", workdir / "app.log"
         script.write_text(
-            adapt_doc_example_for_test(read_doc_code_blocks("Python")["python"], created.home, PORT)
+            adapt_doc_example_for_test(
+                read_recipe_block("python-server", "python"), created.home, PORT
+            )
         )
         with run_server_process(
             ["/bin/sh", "-c", f"cd {workdir} && exec {sys.executable} {script}"], log
@@ -88,20 +89,20 @@ def prepare_python_example_command(block: str, workdir: Path) -> list[str]:
 URL = f"https://127.0.0.1:{PORT}/"
 EXAMPLES: dict[str, tuple[str, Command]] = {
     "curl": ("sh", prepare_curl_example_command),
-    "Go": ("go", prepare_go_example_command),
-    "Node.js": ("js", prepare_nodejs_example_command),
-    "Python: requests": ("python", prepare_python_example_command),
-    "Python: aiohttp": ("python", prepare_python_example_command),
+    "go-client": ("go", prepare_go_example_command),
+    "nodejs-client": ("js", prepare_nodejs_example_command),
+    "python-requests": ("python", prepare_python_example_command),
+    "python-aiohttp": ("python", prepare_python_example_command),
 }
 
 
-@pytest.mark.parametrize("heading", EXAMPLES)
+@pytest.mark.parametrize("recipe", EXAMPLES)
 def test_client_example_connects_only_when_it_trusts_the_mesh_root(
-    heading: str, node: Node, tmp_path: Path
+    recipe: str, node: Node, tmp_path: Path
 ) -> None:
-    language, command = EXAMPLES[heading]
-    block = read_doc_code_blocks(heading, CLIENTS_PAGE)[language]
-    ports = {"8443": str(PORT)} if heading == "curl" else {}
+    language, command = EXAMPLES[recipe]
+    block = read_recipe_block(recipe, language)
+    ports = {"8443": str(PORT)} if recipe == "curl" else {}
     text = adapt_doc_example_for_test(
         block, node.home, PORT, {"certs/web/": "certs/web/", **ports}, ports=False
     )
@@ -126,7 +127,7 @@ def test_chromium_trusts_root_and_presents_client_certificate(node: Node, tmp_pa
     }
     trust = [sys.executable, "-m", "broker.cli", "--home", str(node.home), "trust", "install"]
     block = adapt_doc_example_for_test(
-        read_doc_code_blocks("Browsers", CLIENTS_PAGE)["sh"], node.home, PORT, ports=False
+        read_recipe_block("chromium", "sh"), node.home, PORT, ports=False
     )
     for command in (
         [find_program_or_skip_test("certutil"), "-d", f"sql:{store}", "-N", "--empty-password"],

@@ -105,7 +105,7 @@ def test_noncritical_name_constraints_are_enforced(verifier: ChainVerifier) -> N
 def test_root_name_constraints_override_a_wider_intermediate_in_all_libraries_but_java(
     verifier: ChainVerifier,
 ) -> None:
-    """The expected results match the list of TLS clients in docs/security.md."""
+    """The expected results match the list of TLS clients in docs/reference/security.md."""
     ca = create_test_ca(replace(make_ca_profile(), constrain_root=True), now=wall_clock_s())
     inside, lan = (sign_without_lint(ca, x509.DNSName(name)) for name in (NAME, "web.lan"))
     wider = add_lan_to_intermediate(ca)
