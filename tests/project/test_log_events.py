@@ -73,7 +73,7 @@ def test_log_is_never_called_with_string_literal() -> None:
 
 @pytest.mark.long
 def test_every_event_has_description_and_one_default_level() -> None:
-    """The table in docs/monitoring.md is generated from these descriptions and levels."""
+    """docs/reference/metrics.md is generated from these descriptions and levels."""
     assert all(read_enum_member_docstring(EventName, event) for event in EventName)
     assert not ERROR_EVENTS & WARNING_EVENTS
     assert not DEBUG_EVENTS & (ERROR_EVENTS | WARNING_EVENTS)

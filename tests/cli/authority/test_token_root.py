@@ -1,4 +1,4 @@
-"""The recipe in docs/hardware.md for a root on a PKCS #11 token, with SoftHSM as the token."""
+"""The recipe in docs/recipes/pkcs11.md for a root on a token, with SoftHSM as the token."""
 
 import os
 import shlex
@@ -21,7 +21,7 @@ PIN = "123456"
 
 
 def read_step(heading: str) -> str:
-    return read_doc_code_blocks(heading, DOCS / "hardware.md")["sh"]
+    return read_doc_code_blocks(heading, DOCS / "recipes/pkcs11.md")["sh"]
 
 
 def find_library_or_skip_test(pattern: str) -> Path:

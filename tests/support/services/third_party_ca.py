@@ -1,4 +1,4 @@
-"""Create the third-party CAs that docs/moving.md covers, each with its own tool.
+"""Create the third-party CAs that docs/recipes/other-cas.md covers, each with its own tool.
 
 Each CA has its own directory, which is also the tool's HOME. None touches a trust store.
 """
@@ -16,7 +16,7 @@ import pytest
 from tests.support.services.doc_examples import DOCS
 from tests.support.services.third_party_programs import DOWNLOAD_DIR, find_program_or_skip_test
 
-PAGE = DOCS / "moving.md"
+PAGE = DOCS / "recipes/other-cas.md"
 EASY_RSA = "usr/share/easy-rsa/easyrsa"
 SECRET = "old-secret"
 NO_EXTRA_ENV: Mapping[str, str] = MappingProxyType({})
@@ -94,7 +94,7 @@ SOURCES: dict[str, Callable[[Path], None]] = {
 
 
 def create_third_party_ca(source: str, workdir: Path) -> ThirdPartyCA:
-    """Create a CA in an empty directory, and find its files from the table in docs/moving.md."""
+    """Create a CA in an empty directory, and find its files from the recipe's table."""
     SOURCES[source](workdir)
     label = source.removeprefix("a directory of ")
     row = re.search(rf"^\| {re.escape(label)} \|(.*)\|$", PAGE.read_text("utf-8"), re.MULTILINE)

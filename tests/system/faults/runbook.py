@@ -18,7 +18,7 @@ from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
 from tests.support.services.doc_examples import DOCS
 
-PAGES = ("recovery.md", "replace.md", "revoke.md", "ca.md")
+PAGES = ("guides/recover.md", "guides/revoke.md", "guides/ca.md")
 ADDRESSES = {"atlas": "127.0.0.1", "birch": "127.0.0.2", "cedar": "127.0.0.3"}
 SETTINGS = (
     "discovery.mdns=false",

@@ -111,7 +111,8 @@ def test_polkit_rule_lets_a_hook_reload_only_its_own_systemd_service(
     install_certmesh(systemd_container, old_and_new_debs[0])
     systemd_container.check_output("certmesh", "init", "home", "--node-name", "web")
     systemd_container.check_output("certmesh", "up", "--timeout", "3m")
-    credential = read_doc_code_blocks("Other systemd services", DOCS / "renewal.md")["ini"]
+    page = DOCS / "reference/renewal.md"
+    credential = read_doc_code_blocks("Other systemd services", page)["ini"]
     text = f"{credential}{WEB}".encode()
     for name in ("web", "other"):
         file = f"/etc/systemd/system/{name}.service"
@@ -169,8 +170,8 @@ def test_tpm_recipe_unlocks_the_ca_only_with_the_same_tpm(
     run("certmesh", "up", "--timeout", "3m")
 
     def follow(heading: str) -> tuple[str, set[str]]:
-        """Run a step of docs/hardware.md, and return the CA's state and its kinds of slot."""
-        script = read_doc_code_blocks(heading, DOCS / "hardware.md")["sh"]
+        """Run a step of docs/recipes/tpm.md, and return the CA's state and its kinds of slot."""
+        script = read_doc_code_blocks(heading, DOCS / "recipes/tpm.md")["sh"]
         run("sh", "-ec", re.sub(r"(?m)^certmesh ca (slot|unlock).*", rf"\g<0> {answers}", script))
         ca = json.loads(run("certmesh", "ca", "show", "--json"))
         return ca["state"], {slot["kind"] for slot in ca["slots"]} - {"passphrase", "recovery"}

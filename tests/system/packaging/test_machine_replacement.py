@@ -140,7 +140,9 @@ def replace_machine(site, lost, survivor):
     site.hosts[lost].power_off()
     site.add_machine(lost, "caddy", "openssh-server")
     site.wait_until_primary(survivor)
-    manual = (ROOT / "docs/replace.md").read_text().partition("<!-- run: with-standby -->")[2]
+    manual = (
+        (ROOT / "docs/guides/recover.md").read_text().partition("<!-- run: with-standby -->")[2]
+    )
     invite = advice = ""
     for step in parse_documented_commands(manual.partition("<!-- end -->")[0]):
         line = (

@@ -35,7 +35,7 @@ ACCEPTED_BY = {
     "step-ca": ("curl", "go"),
     "mkcert": ("curl",),
 }
-"""Matches the table in docs/moving.md. Debian's wget uses GnuTLS."""
+"""Matches the table in docs/recipes/other-cas.md. Debian's wget uses GnuTLS."""
 
 
 def read_documented_command_options(command: str, ca: ThirdPartyCA) -> tuple[str, ...]:
