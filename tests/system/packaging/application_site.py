@@ -14,7 +14,7 @@ from tests.system.packaging import debian_host
 from tests.system.packaging.deployment_site import MEMBER, PRIMARY, Site
 
 PASSPHRASE = ("--passphrase-file", "/srv/passphrase")
-GUIDE = Path(__file__).parents[3] / "docs/applications.md"
+RECIPES = Path(__file__).parents[3] / "docs/recipes"
 
 
 class ApplicationSite(Site):
@@ -73,7 +73,7 @@ def boot(directory: Path) -> Iterator[ApplicationSite]:
         yield site
 
 
-def read_recipe(heading: str) -> list[str]:
-    """Return the code blocks of a section in the guide."""
-    section = GUIDE.read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-    return re.findall(r"```\w*\n(.*?)```", section, re.DOTALL)
+def read_recipe(name: str) -> list[str]:
+    """Return the code blocks of a page in docs/recipes."""
+    text = (RECIPES / f"{name}.md").read_text()
+    return re.findall(r"```\w*\n(.*?)```", text, re.DOTALL)

@@ -222,7 +222,7 @@ def test_programs_in_a_container_trust_the_mesh_and_the_other_roots(site):
     systemd-run openssl s_server -www -accept 127.0.0.1:9443 -cert {other} -key /srv/other.key
     certmesh trust install --yes
     """)
-    compose = yaml.safe_load(application_site.read_recipe("Trust the root in a container")[0])
+    compose = yaml.safe_load(application_site.read_recipe("container-trust")[0])
     trust = [f"--volume={volume}" for volume in compose["volumes"]]
     trust += [f"--env={name}={value}" for name, value in compose["environment"].items()]
     run = ["docker", "run", "--rm", "--network=host", "-v/usr:/usr:ro", "-v/usr/lib:/lib:ro"]

@@ -78,7 +78,8 @@ def test_upload_that_the_appliance_refuses_fails_at_the_probe(site):
     start_appliance(site, "pveproxy", 8006)
     site.grant("pve")
     site.write("/etc/pve-upload.env", "DEPLOY_PROXMOXVE_API_TOKEN_KEY=right\n")
-    for block in read_recipe("Appliances"):
+    install_wrapper, add, *_ = read_recipe("appliances")
+    for block in (install_wrapper, add):
         site.shell(block)
     site.wait_until_served("pve", 8006)
     site.write("/etc/pve-upload.env", "DEPLOY_PROXMOXVE_API_TOKEN_KEY=wrong\n")
@@ -88,7 +89,7 @@ def test_upload_that_the_appliance_refuses_fails_at_the_probe(site):
 
 def test_redis_keeps_running_through_a_revocation_and_with_the_command_a_renewal(site):
     debian_host.install_debian_packages(site.host, "redis-server")
-    add, configure, add_with_command = read_recipe("Redis")
+    add, configure, add_with_command = read_recipe("redis")
     site.grant("redis")
     assert site.host.run("sh", "-c", add).returncode == Exit.ATTENTION
     site.shell(configure)
@@ -103,7 +104,7 @@ def test_redis_keeps_running_through_a_revocation_and_with_the_command_a_renewal
 
 def test_freeradius_presents_each_renewal_and_refuses_a_revoked_client(site):
     debian_host.install_debian_packages(site.host, "freeradius", "eapoltest")
-    add, add_with_crl = read_recipe("FreeRADIUS")
+    add, add_with_crl = read_recipe("freeradius")
     directory, client = "/etc/ssl/certmesh/radius", site.make_client("laptop")
     network = ["key_mgmt=WPA-EAP", "eap=TLS", 'identity="laptop"', f'ca_cert="{ROOT_PEM}"']
     network += [f'client_cert="{client}"', f'private_key="{client}"']

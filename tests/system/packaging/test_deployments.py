@@ -90,14 +90,14 @@ def test_guide_protects_an_application_behind_caddy_and_locks_out_a_lost_phone(s
     site.shell("systemctl start photos caddy")
     visit = "curl -s -o /dev/null -w '%{http_code}' --resolve photos.home.arpa:443:127.0.0.1"
     visit += f" --cacert {ROOT_PEM} --cert /srv/phone.pem https://photos.home.arpa/ || true"
-    for step in parse_documented_commands((DOCS / "proxies.md").read_text()):
-        line = step.line.replace("--to web", "--to nas")
+    for step in parse_documented_commands((DOCS / "guides/client-certificates.md").read_text()):
+        line = step.line
         if step.machine == "atlas":
             line = line.replace("sudo certmesh", " ".join(PRIMARY))
         if "doctor" in line:
             eventually(lambda: site.shell(visit) == "200", WAIT_S)
         done = site.host.run("bash", "-o", "pipefail", "-c", f"cd /srv; {line}")
-        output = done.stdout.replace("on: nas", "on: web")
+        output = done.stdout
         assert done.returncode == 0 or "doctor" in line, (line, done.stdout, done.stderr)
         assert step.find_missing_output_lines(output) == [], f"{line}\n{output}{done.stderr}"
         if "password: " in output:

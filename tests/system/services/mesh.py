@@ -17,6 +17,7 @@ from cryptography import x509
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.services.doc_examples import (
+    DOCS,
     adapt_doc_example_for_test,
     read_doc_code_blocks,
     read_hook_settings,
@@ -141,11 +142,11 @@ def connect(node: Node, *, member: bool = True) -> ssl.SSLSocket:
 
 def write_nginx_config(node: Node, workdir: Path, site: Path, *, mutual_tls: bool = True) -> Path:
     """Write a documented nginx configuration that keeps all runtime files in `workdir`."""
-    heading, port = ("nginx with mutual TLS", 8443) if mutual_tls else ("nginx", 443)
+    heading = "Require client certificates" if mutual_tls else "Add HTTPS to an existing site"
+    port = 8443 if mutual_tls else 443
+    block = read_doc_code_blocks(heading, DOCS / "recipes/nginx.md")["nginx"]
     replacements = {"/var/www/html": str(site), f"listen {port}": f"listen 127.0.0.1:{node.port}"}
-    server = adapt_doc_example_for_test(
-        read_doc_code_blocks(heading)["nginx"], node.home, node.port, replacements, ports=False
-    )
+    server = adapt_doc_example_for_test(block, node.home, node.port, replacements, ports=False)
     temporary = "".join(
         f"{kind}_temp_path {workdir}/{kind};\n"
         for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")

@@ -1,4 +1,4 @@
-"""A temporary PostgreSQL server, configured as in docs/recipes.md."""
+"""A temporary PostgreSQL server, configured as in docs/recipes/postgresql.md."""
 
 import contextlib
 import shutil
@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.polling import eventually
-from tests.support.services.doc_examples import read_doc_code_blocks
+from tests.support.services.doc_examples import DOCS, read_doc_code_blocks
 from tests.support.services.third_party_programs import (
     make_env_with_library_paths,
     run_server_process,
@@ -41,7 +41,9 @@ class PostgresServer:
 
     def create_cluster(self, node: Node) -> None:
         """Create the cluster and its configuration. Do not start it."""
-        examples = read_doc_code_blocks("PostgreSQL")
+        examples = read_doc_code_blocks(
+            "Accept client certificates", DOCS / "recipes/postgresql.md"
+        )
         shutil.chown(self.workdir, USER, USER)
         subprocess.run(
             [self.initdb, "-D", str(self.data_dir), "-U", USER, "--auth=trust"],

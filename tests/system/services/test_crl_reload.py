@@ -17,7 +17,7 @@ import pytest
 from broker.settings.probe_target import TLSProbeTarget
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
-from tests.support.services.doc_examples import read_doc_code_blocks
+from tests.support.services.doc_examples import read_recipe_block
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     make_env_with_library_paths,
@@ -140,7 +140,7 @@ def test_mosquitto_with_a_service_certificate_rejects_revoked_client(
     program, node = find_program_or_skip_test("mosquitto"), make_node("tcp")
     tls, config, log = workdir / "tls", workdir / "mosquitto.conf", workdir / "mosquitto.log"
     name, pid_file = f"mqtt.{node.server_name.partition('.')[2]}", workdir / "pid"
-    listener = read_doc_code_blocks("Mosquitto")["mosquitto"]
+    listener = read_recipe_block("mosquitto", "mosquitto")
     listener = listener.replace("8883", f"{node.port} 127.0.0.1")
     config.write_text(listener.replace("/etc/mosquitto/certs/mqtt", str(tls)))
     clients = {label: workdir / f"{label}.pem" for label in ("kept", "lost")}

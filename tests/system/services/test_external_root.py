@@ -16,7 +16,7 @@ import pytest
 from tests.support.pki.external_roots import ExternalRootFiles, make_external_root
 from tests.support.pki.openssl_helpers import run_command_in_directory
 from tests.support.ports import reserve_ports
-from tests.support.services.doc_examples import adapt_doc_example_for_test, read_doc_code_blocks
+from tests.support.services.doc_examples import adapt_doc_example_for_test, read_recipe_block
 from tests.support.services.third_party_programs import run_server_process, wait_for_port
 from tests.system.services.mesh import Node, create_and_start_node, stop_and_delete_node
 
@@ -43,7 +43,7 @@ def external_root_files() -> Iterator[ExternalRootFiles]:
 
 @pytest.fixture(scope="module")
 def node(external_root_files: ExternalRootFiles) -> Iterator[Node]:
-    """Provide a cross-signed node that runs the mutual TLS Python server from docs/recipes.md."""
+    """Provide a cross-signed node that runs the mutual TLS Python server from docs/recipes."""
     args = (
         "--root",
         str(external_root_files.place / "root.pem"),
@@ -54,7 +54,9 @@ def node(external_root_files: ExternalRootFiles) -> Iterator[Node]:
     try:
         script, log = external_root_files.place / "app.py", external_root_files.place / "app.log"
         script.write_text(
-            adapt_doc_example_for_test(read_doc_code_blocks("Python")["python"], created.home, PORT)
+            adapt_doc_example_for_test(
+                read_recipe_block("python-server", "python"), created.home, PORT
+            )
         )
         with run_server_process([sys.executable, str(script)], log) as pid:
             wait_for_port(PORT, log)  # until then, SIGHUP would kill the server

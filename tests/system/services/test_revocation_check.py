@@ -336,7 +336,7 @@ def test_ocsp_clients_report_good_and_revoked(lab: Lab, role: str) -> None:
 @pytest.mark.parametrize("role", ["atlas", "birch", "web"])
 def test_nginx_checks_clients_and_staples_as_documented(lab: Lab, role: str) -> None:
     photos = lab.directory / "photos"
-    lines = read_doc_code_blocks("nginx", DOCS / "ocsp.md")["nginx"]
+    lines = read_doc_code_blocks("OCSP", DOCS / "recipes/nginx.md")["nginx"]
     lines = lines.replace("http://ca.home.internal:7647/ocsp", get_ocsp_url(getattr(lab, role)))
     site = f"""server {{ listen {OTHER_PORT} ssl;
         ssl_certificate {photos}/fullchain.pem; ssl_certificate_key {photos}/key.pem;

@@ -1,4 +1,4 @@
-"""Check that the servers in docs/recipes.md load renewals without dropping connections."""
+"""Check that the servers in docs/recipes load renewals without dropping connections."""
 
 import contextlib
 import http.server
@@ -19,8 +19,8 @@ from broker.settings.loading import parse_settings
 from tests.support.polling import eventually
 from tests.support.services.doc_examples import (
     adapt_doc_example_for_test,
-    read_doc_code_blocks,
     read_hook_settings,
+    read_recipe_block,
 )
 from tests.support.services.third_party_programs import (
     compile_go_program,
@@ -162,7 +162,7 @@ def test_haproxy_loads_renewed_certificate_without_dropping_a_download(
 ) -> None:
     program, node = find_program_or_skip_test("haproxy"), make_node("tcp")
     with run_large_file_backend() as backend_port:
-        block = read_doc_code_blocks("HAProxy")["haproxy"]
+        block = read_recipe_block("haproxy", "haproxy")
         text = adapt_doc_example_for_test(
             block, node.home, node.port, {"127.0.0.1:8080": f"127.0.0.1:{backend_port}"}
         )
@@ -190,7 +190,7 @@ def test_caddy_loads_renewed_certificate_without_dropping_a_download(
     configuration = workdir / "Caddyfile"
     configuration.write_text(
         adapt_doc_example_for_test(
-            read_doc_code_blocks("Caddy")["caddy"], node.home, node.port, replacements
+            read_recipe_block("caddy", "caddy"), node.home, node.port, replacements
         )
     )
     log, reload = workdir / "caddy.log", ["reload", "--force", "--config", str(configuration)]
@@ -207,7 +207,9 @@ def test_python_server_serves_renewal_after_sighup(make_node: NodeFactory, workd
     node, site = make_node("tcp"), create_document_root(workdir)
     script = workdir / "app.py"
     script.write_text(
-        adapt_doc_example_for_test(read_doc_code_blocks("Python")["python"], node.home, node.port)
+        adapt_doc_example_for_test(
+            read_recipe_block("python-server", "python"), node.home, node.port
+        )
     )
     log = workdir / "app.log"
     command = ["/bin/sh", "-c", f"cd {site} && exec {sys.executable} {script}"]
@@ -223,7 +225,7 @@ def test_go_server_serves_renewal_without_hook(make_node: NodeFactory, workdir: 
     replacements = {"/var/www/html": str(site)}
     source.write_text(
         adapt_doc_example_for_test(
-            read_doc_code_blocks("Go")["go"], node.home, node.port, replacements
+            read_recipe_block("go-server", "go"), node.home, node.port, replacements
         )
     )
     compile_go_program(source, program)
@@ -237,7 +239,7 @@ def test_nodejs_server_serves_renewal_after_sighup(make_node: NodeFactory, workd
     program, node = find_program_or_skip_test("node"), make_node("tcp")
     script = workdir / "app.mjs"
     script.write_text(
-        adapt_doc_example_for_test(read_doc_code_blocks("Node.js")["js"], node.home, node.port)
+        adapt_doc_example_for_test(read_recipe_block("nodejs-server", "js"), node.home, node.port)
     )
     log = workdir / "app.log"
     with run_server_process([program, str(script)], log) as pid:
