@@ -40,6 +40,7 @@ def lay_out(tree: Path, target: Target, revision: int = 1) -> None:
         put(tree / f"usr/share/man/man1/{name}.gz", gzip.compress(text.encode(), mtime=0))
     changelog = gzip.compress((CHECKOUT / "CHANGELOG.md").read_bytes(), mtime=0)
     put(tree / "usr/share/doc/certmesh/CHANGELOG.md.gz", changelog)
+    shutil.copytree(CHECKOUT / "docs", tree / "usr/share/doc/certmesh/docs")
     runtime.normalize_modes(tree)
 
 

@@ -66,6 +66,8 @@ def test_ca_survives_package_upgrade_and_removal_and_is_deleted_by_purge(
 ) -> None:
     old, new = old_and_new_debs
     install_certmesh(systemd_container, old)
+    packaged = systemd_container.check_output("dpkg", "--listfiles", "certmesh").splitlines()
+    assert "/usr/share/doc/certmesh/docs/guides/recover.md" in packaged
     assert (
         systemd_container.check_output("systemctl", "is-enabled", "certmesh").strip() == "enabled"
     )

@@ -43,6 +43,7 @@ def test_tarball_runs_a_service_on_a_host_without_python(tmp_path):
         assert not host.path_exists("/usr/bin/python3")
         file = hosts.upload(host, build(formats.pack_tar, "1.0-1", tmp_path))
         shell(host, f"tar -C /opt -xf {file}; ln -s /opt/certmesh/bin/certmesh /usr/bin/")
+        assert host.path_exists("/opt/certmesh/share/doc/certmesh/docs/guides/recover.md")
         shell(host, "certmesh service install")
         hosts.start_primary(host)
         hosts.add_site_and_login(host)
