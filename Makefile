@@ -89,7 +89,7 @@ quick smoke: $(DEV)
 	@$(PYTEST) --suite $@ $(STRICT)
 
 .PHONY: test-all
-test-all: $(DEV) ## run lint and every suite (`make test-SUITE` runs one; see docs/development.md)
+test-all: $(DEV) ## run lint and every suite (`make test-SUITE` runs one; see docs/contributing/development.md)
 	@test -z "$(NO_SKIPS)" -o -e .services || { echo "The test programs are missing. Run: .ci/install all" >&2; exit 69; }
 	@STRICT=$(NO_SKIPS) bash contrib/stages.sh $(SUITES:%=test-%) test lint
 	@test -n "$(NO_SKIPS)" || echo "This run is incomplete, because the tests that need root were skipped."

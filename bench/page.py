@@ -1,11 +1,11 @@
-"""`python -m bench.page`: regenerate the tables in docs/reference/benchmarks.md."""
+"""`python -m bench.page`: regenerate the tables in docs/contributing/benchmarks.md."""
 
 import sys
 from pathlib import Path
 
 from bench.report import BenchmarkReport, BenchmarkResult, is_benchmark_target_met, read
 
-PAGE = Path("docs/reference/benchmarks.md")
+PAGE = Path("docs/contributing/benchmarks.md")
 END = "<!-- end -->"
 MARKS = {None: "", True: "yes", False: "**no**"}
 

@@ -6,7 +6,7 @@ set -eu
 cd "$(dirname "$0")/.."
 venv=${BOOTSTRAP_VENV:-.venv}
 
-# A node needs the least memory on Python 3.13 and 3.12 (docs/performance.md), so prefer those.
+# A node needs the least memory on Python 3.13 and 3.12 (docs/reference/performance.md), so prefer those.
 choose_python() {
     for name in python3 python3.13 python3.12; do
         "$name" -c 'import shutil, sys

@@ -81,7 +81,9 @@ def explain_short_lifetime(issued: IssuedCertificateChain) -> str:
     issuing = x509.load_der_x509_certificate(issued.issuing)
     if int(issuing.not_valid_after_utc.timestamp()) <= issued.not_after:
         return "the intermediate CA certificate expires then: certmesh ca renew"
-    return "the external root's cross-signature expires then: certmesh ca show (docs/moving.md)"
+    return (
+        "the external root's cross-signature expires then: certmesh ca show (docs/reference/ca.md)"
+    )
 
 
 def generate_pkcs12_password() -> str:

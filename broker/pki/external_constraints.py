@@ -90,7 +90,7 @@ class ExternalChain:
         more = ", ..." if len(rejected) > NAMES_LISTED_MAX else ""
         text = (
             f"devices that trust only {self.name} will reject {certificates}, because its name "
-            f"constraints do not cover {listed}{more} (docs/moving.md)"
+            f"constraints do not cover {listed}{more} (docs/reference/ca.md)"
         )
         return (Problem(ProblemCode.CROSS_SIGNATURE_NAMES_EXCLUDED, text[:TEXT_LENGTH_MAX]),)
 
@@ -111,7 +111,7 @@ class ExternalChain:
             yield Problem(
                 ProblemCode.CROSS_SIGNATURE_ROOT_NEEDED,
                 "GnuTLS clients that trust only this mesh's own root reject the cross-signed "
-                f"chain: keep {self.name} on them, or serve the short chain (docs/moving.md)",
+                f"chain: keep {self.name} on them (docs/reference/ca.md)",
             )
         current = parse_der_certificate(issuing)
         if any(

@@ -117,7 +117,9 @@ def list_tls_client_compatibility_warnings(
     effect = f"{libraries} clients will reject the cross-signed chain"
     if names.issuing is not None:
         effect += ", and Java clients will reject the mesh's own root"
-    text = f"the old root's path length constraint is too small: {effect} (docs/moving.md)"
+    text = (
+        f"the old root's path length constraint is too small: {effect} (docs/recipes/other-cas.md)"
+    )
     return (Problem(ProblemCode.CROSS_SIGNATURE_PATH_LENGTH, text),)
 
 

@@ -1,4 +1,4 @@
-"""Exit statuses: 0 to 9 for the CLI, 75 and above for daemons (sysexits)."""
+"""Exit statuses of commands and daemons. 75 and 78 follow sysexits."""
 
 from enum import IntEnum
 
@@ -23,9 +23,9 @@ class Exit(IntEnum):
     REFUSED = 7
     """Rejected: policy violation, bad credential, revoked host, closed enrollment or denial."""
     WAITING = 8
-    """Still waiting for an approval or for the remaining nodes."""
+    """Still waiting for the approval of a `join`, or for other nodes."""
     CONFLICT = 9
-    """Conflict, or this node is not the primary."""
+    """Conflict, or this node is not the primary. Also `cert add`, while it awaits approval."""
     TEMPORARY = 75
     """Daemons only: another process holds the lock. Retry later."""
     SETTINGS = 78

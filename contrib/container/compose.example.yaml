@@ -1,4 +1,4 @@
-# Adds a proxy that uses ACME and a non-root service that reads files. See docs/containers.md.
+# Adds a proxy that uses ACME and a non-root service that reads files. See docs/recipes/certmesh-container.md.
 # Link this file as compose.override.yaml, so that every Compose command includes it.
 services:
   certmesh:

@@ -1,4 +1,4 @@
-# One certmesh node: a primary, a standby or a member. See docs/containers.md.
+# One certmesh node: a primary, a standby or a member. See docs/recipes/certmesh-container.md.
 # Name the project in .env. A `name:` here would separate existing nodes from their volumes.
 services:
   certmesh:

@@ -46,8 +46,10 @@ GENERATED_PAGES = (
     DOCS / "reference" / "phases.md",
     *(
         DOCS / "reference" / f"{name}.md"
-        for name in ("commands", "screens", "settings", "http", "messages", "rights", "states")
+        for name in ("commands", "screens", "settings", "http", "states")
     ),
+    DOCS / "contributing" / "messages.md",
+    DOCS / "contributing" / "rights.md",
 )
 """The pages that contain generated sections."""
 

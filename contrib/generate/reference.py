@@ -1,4 +1,4 @@
-"""Generate the command, settings, route and message tables in docs/reference."""
+"""Generate the command, settings, route and message tables in the docs."""
 
 import inspect
 import re

@@ -17,10 +17,12 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("broker", "workers", "tests", "contrib", "bench")
 DIRECTORIES = (*PACKAGES, "docs", ".ci")
 NOT_CODE = frozenset({".md", ".png", ".svg", ".txt"})
-SKIPPED = frozenset({"CHANGELOG.md", "docs/reference/benchmarks.md"})
+SKIPPED = frozenset({"CHANGELOG.md", "docs/contributing/benchmarks.md"})
 """The changelog describes the past, and the benchmarks compose their names at run time."""
 FOREIGN_NAMES = frozenset(
     {
+        "ERR_CERT_COMMON_NAME_INVALID",
+        "NODE_EXTRA_CA_CERTS",
         "mosquitto_pub",
         "mosquitto_sub",
         "no_log",
@@ -29,7 +31,7 @@ FOREIGN_NAMES = frozenset(
         "synchronous_commit",
     }
 )
-"""Commands and settings of other programs."""
+"""Commands, settings and errors of other programs."""
 METRIC_PREFIX = "certmesh_"
 """The rest of a metric's name is a member of `Metric`, in lower case."""
 

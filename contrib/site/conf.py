@@ -22,24 +22,18 @@ myst_heading_anchors = 4
 smartquotes = False  # keeps `--json` from becoming an en dash
 root_doc = "index"
 
+GUIDES = {
+    "Get started": ("tutorial", "tutorial-failover", "concepts", "security", "alternatives"),
+    "Set up": ("install", "names", "trust", "hosts", "standbys"),
+    "Issue certificates": ("services", "devices", "client-certificates", "ssh", "sign-in"),
+    "Operate": ("monitor", "troubleshooting", "revoke", "recover", "ca", "upgrade"),
+}
 CONTENTS = {
-    "Get started": ("tutorial", "concepts", "comparison"),
-    "Set up": ("install", "platforms", "containers", "hosts", "fleet", "clients", "moving"),
-    "Services": ("services", "applications", "recipes", "proxies", "ocsp", "renewal"),
-    "Devices and people": ("guests", "acme", "ssh", "login"),
-    "Operate": (
-        *("monitoring", "dashboard", "troubleshooting", "revoke", "recovery", "replace", "ca"),
-        *("upgrade", "failover", "shared-settings", "hardware", "postgresql"),
-    ),
-    "Evaluate": ("security", "reliability", "performance"),
-    "Reference": (
-        *("reference/commands", "reference/screens", "reference/settings", "reference/files"),
-        "reference/revocation",
-        *("reference/states", "reference/http", "reference/rights", "reference/metrics"),
-        "reference/python",
-        *("reference/keys", "reference/deployment", "reference/probes", "reference/sites"),
-    ),
-    "Contribute": ("development", "architecture", "decisions", "CHANGELOG"),
+    "Overview": ("README", "CHANGELOG"),
+    **{caption: tuple(f"guides/{name}" for name in names) for caption, names in GUIDES.items()},
+    "Recipes": ("recipes/*",),
+    "Reference": ("reference/*",),
+    "Contributing": ("contributing/*",),
 }
 
 # Show these formats as plain text. Mermaid diagrams render only in viewers that support them.
@@ -47,15 +41,13 @@ for name in ("mermaid", "caddy", "haproxy", "mosquitto", "pg_hba", "postgresql")
     lexers[name] = TextLexer()
 
 
-def _append_toctree(app: Sphinx, page: str, text: list[str]) -> None:
+def _append_toctree(_app: Sphinx, page: str, text: list[str]) -> None:
     """Append the table of contents to the index page, so that the README needs none."""
     if page != root_doc:
         return
-    listed = {name for pages in CONTENTS.values() for name in pages}
-    others = tuple(sorted(app.env.found_docs - listed - {root_doc}))
-    for caption, pages in {**CONTENTS, "Appendices": others}.items():
+    for caption, pages in CONTENTS.items():
         entries = "\n".join(pages)
-        text[0] += f"\n\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}\n```\n"
+        text[0] += f"\n\n```{{toctree}}\n:hidden:\n:glob:\n:caption: {caption}\n\n{entries}\n```\n"
 
 
 def setup(app: Sphinx) -> None:

@@ -103,7 +103,7 @@ def test_distribution_name_is_certmesh_lan() -> None:
     """The name `certmesh` on PyPI belongs to a different product."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["name"] == "certmesh-lan"
-    for document in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:
+    for document in [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]:
         assert "pip install certmesh" not in document.read_text(), document
 
 

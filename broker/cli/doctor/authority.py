@@ -50,7 +50,7 @@ def check_ca_expiry_and_lock_state(node: DoctorContext) -> Iterator[Finding]:
         yield Finding(NAME, "fail", f"cannot read {error.filename}: {error.strerror}")
         return
     except PARSE_ERRORS as error:
-        yield Finding(NAME, "fail", f"{ca_dir} is corrupt: {error}", "docs/recovery.md")
+        yield Finding(NAME, "fail", f"{ca_dir} is corrupt: {error}", "docs/guides/recover.md")
         return
     if not expiries:
         yield Finding(NAME, "skip", "this host has no CA certificate yet")

@@ -11,7 +11,7 @@ from broker.errors import ErrorCode
 from broker.wire.audit import AuditVerificationResult
 
 NAME = "ledger"
-HINT = "run certmesh down, then restore a backup (see docs/recovery.md)"
+HINT = "run certmesh down, then restore a backup (see docs/guides/recover.md)"
 
 
 def check_ledger_hash_chain(node: DoctorContext) -> Iterator[Finding]:

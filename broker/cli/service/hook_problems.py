@@ -18,7 +18,7 @@ from broker.settings.hooks import get_default_hook_events
 from broker.settings.sections import HookSettings, NodeSettings, Settings
 
 SETUID_PROGRAMS = frozenset({"sudo", "doas", "su", "pkexec"})
-GUIDE = 'see "Hooks that need root" in docs/install.md'
+GUIDE = 'see "Hooks that need root" in docs/reference/installation.md'
 
 
 class HookProblem(msgspec.Struct, frozen=True):

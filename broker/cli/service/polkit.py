@@ -187,8 +187,8 @@ def require_rules_dir(grant: PolkitGrant, retry: str) -> None:
         raise errors.UnavailableError(
             f"polkit is older than 0.106 and cannot let {grant.user} {grant.verb} only specific "
             "units; no rule was added",
-            hint="use a systemd path unit instead, which needs no permission (see Hooks "
-            "in docs/renewal.md)",
+            hint="use a systemd path unit instead, which needs no permission (see "
+            '"Hosts with an old polkit" in docs/reference/renewal.md)',
         )
     raise errors.UnavailableError(
         f"polkit is not installed, so {grant.user} cannot {grant.verb} any unit",

@@ -63,7 +63,7 @@ def _check_unit_can_access_its_paths(unit: SystemdUnit) -> None:
             raise SettingsError(
                 f"the user {ACCOUNT} cannot run {display_path}",
                 hint="install certmesh where all users can read it, such as "
-                "/opt/certmesh (see docs/install.md), and run it from there",
+                "/opt/certmesh (see docs/reference/installation.md), and run it from there",
             )
 
 

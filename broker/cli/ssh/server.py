@@ -19,7 +19,7 @@ from broker.wire.ssh_trust import HOST_KEYS_MAX, SSHHostKeyProof
 
 NO_HOST_KEY = "none"
 TCP_LISTEN = "0A"
-MIGRATION = 'see "Move from another SSH CA" in docs/ssh.md'
+MIGRATION = "see docs/recipes/ssh-ca.md"
 MOVE_USER_CA = (
     "keep the other CA's users by adding `cert-authority CA_KEY` to each account's "
     f"authorized_keys, then remove that setting ({MIGRATION}); or omit --allow"

@@ -6,7 +6,7 @@ import msgspec
 
 from broker.errors import MeshError, StorageError
 
-_SETUP_HINT = "see docs/postgresql.md"
+_SETUP_HINT = "see docs/recipes/postgresql-ledger.md"
 _ERROR_HINTS = (
     (r"password authentication failed|no password supplied|authentication failed",
      "the password is wrong or missing: check the passfile set in broker.database"),

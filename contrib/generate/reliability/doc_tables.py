@@ -1,4 +1,4 @@
-"""Generate the tables in docs/reference/guarantees.md and docs/reference/faults.md."""
+"""Generate the tables in docs/reference/guarantees.md and docs/contributing/faults.md."""
 
 import re
 from collections.abc import Sequence
@@ -18,7 +18,10 @@ from contrib.generate.reliability.recovery_time_measurements import (
 )
 from tests.support.safety_rule_mutations import load_safety_rule_mutations
 
-PAGES = (ROOT / "docs" / "reference" / "guarantees.md", ROOT / "docs" / "reference" / "faults.md")
+PAGES = (
+    ROOT / "docs" / "reference" / "guarantees.md",
+    ROOT / "docs" / "contributing" / "faults.md",
+)
 NAMES_MAX = 4
 """Maximum number of tests listed per row. The rest are only counted."""
 _TEXT = str.maketrans({"|": "\\|"})

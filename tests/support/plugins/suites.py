@@ -1,7 +1,7 @@
 """Put each test into one suite, and select a suite with `--suite`.
 
 Tests that start nodes never share a suite with CPU-bound tests, because a node that is starved of
-CPU restarts a worker or fails over. docs/development.md says what each suite covers.
+CPU restarts a worker or fails over. docs/contributing/development.md says what each suite covers.
 """
 
 from collections.abc import Collection

@@ -1,4 +1,4 @@
-"""Check the broker's sockets against docs/reference/rights.md."""
+"""Check the broker's sockets against docs/contributing/rights.md."""
 
 import os
 import secrets

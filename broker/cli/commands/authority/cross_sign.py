@@ -123,7 +123,7 @@ def install(
             ProblemCode.CROSS_SIGNATURE_CLIENT_AUTH,
             f'services that accept any client certificate from "{view.outside_root}", such as '
             "OpenVPN, now accept all hosts; to prevent this, sign with extendedKeyUsage = "
-            "serverAuth (docs/moving.md)",
+            "serverAuth (docs/reference/ca.md)",
         )
     for problem in list_received(view.problems, view.warnings):
         ctx.screen.warn(problem.code, problem.text, problem.subject)

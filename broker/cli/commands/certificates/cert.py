@@ -413,7 +413,10 @@ def get_live_certificate_dir(ctx: CLIContext) -> Path:
 @click.argument("file", required=False, type=click.Choice(PEM_FILE_NAMES))
 @pass_session
 def path_(ctx: CLIContext, *, file: str | None) -> None:
-    """Print the path of the live certificate files. Use it in a service's configuration."""
+    """Print the path of this host's own certificate files.
+
+    They identify the host to the mesh. To give a server a certificate, use `certmesh cert add`.
+    """
     live = get_live_certificate_dir(ctx)
     if ctx.json:
         files = {name: str(live / f"{name}.pem") for name in PEM_FILE_NAMES}

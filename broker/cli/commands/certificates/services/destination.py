@@ -147,7 +147,8 @@ def _check_node_can_deploy_alone(
             "-- COMMAND",
         )
     as_system = (
-        "repeat the command with sudo on a node that runs as a system service (see docs/install.md)"
+        "repeat the command with sudo on a node that runs as a system service "
+        "(see docs/guides/install.md)"
     )
     if config.unit:
         raise ForbiddenError(

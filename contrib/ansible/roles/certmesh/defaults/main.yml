@@ -1,4 +1,4 @@
-# The variables of the role. docs/fleet.md has an example.
+# The variables of the role. docs/recipes/ansible.md has an example.
 
 # The inventory hosts that hold the CA key. One of them is the primary, whichever that is at the moment, and the others
 # are standbys. Required, unless every host joins with certmesh_invite and has no services or extra names.
