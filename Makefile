@@ -83,7 +83,7 @@ up: $(RUNTIME) ## create and start a CA in ./.node (or NODE=DIR)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: test quick smoke
-test: quick smoke ## test every subsystem, with killed processes and a failover (under 5 minutes)
+test: quick smoke ## test every subsystem, with killed processes and a failover (about 6 minutes)
 quick: ## run the part of `make test` that starts no nodes
 quick smoke: $(DEV)
 	@$(PYTEST) --suite $@ $(STRICT)

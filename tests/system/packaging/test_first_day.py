@@ -135,7 +135,8 @@ def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
     runner: DebianTutorialRunner, tmp_path: Path
 ) -> None:
     """The first machine is birch, which has nginx. A hosts entry stands in for Avahi."""
-    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    text = readme[: readme.index("## See what is served")]  # the rest shows a larger mesh
     first_site, second_host = (
         text.replace("birch", "cedar").replace("atlas", "birch").split("## Add a second host")
     )
