@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates.services import usage
+from broker.cli.commands.certificates.services import changes, usage
 from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
-from broker.deploy.service import read_config
+from broker.deploy.service import ServiceCertificateConfig, read_config
 from broker.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -124,6 +124,14 @@ def test_forgotten_option_gets_a_warning(certmesh, home, words):
 def test_option_with_a_new_value_gets_no_warning(certmesh):
     certmesh(*ADD, "--key", "p384", "--", "true")
     assert "may stop working" not in certmesh(*ADD, "--key", "p256", "--", "echo").err
+
+
+@pytest.mark.parametrize(("given", "unit"), [({"--restart"}, "stack"), (set(), "")])
+def test_container_is_missed_unless_a_unit_replaces_it(monkeypatch, given, unit):
+    monkeypatch.setattr(changes, "list_given_options", lambda: given)
+    before, ctx = ServiceCertificateConfig("wiki", container="db", restart=True), Mock()
+    changes.confirm_omissions(ctx, replace(before, container="", unit=unit), before)
+    assert ctx.screen.warn.called == (not unit)
 
 
 def test_refused_service_leaves_nothing_behind(member, certmesh, home):

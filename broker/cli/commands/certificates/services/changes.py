@@ -106,8 +106,8 @@ def confirm_omissions(
             defaults = replace(defaults, probe_wait_ms=RESTART_WAIT.ms)
     old, new, default = (_format_options(each, ()) for each in (previous, config, defaults))
     given = list_given_options() | {"--name", "--require-crl-test"}  # these two persist
-    if given & {"--reload", "--restart"}:  # one replaces the other
-        given |= {"--reload", "--restart"}
+    if given & {"--reload", "--restart"}:  # each replaces the other, and a container
+        given |= {"--reload", "--restart", "--container"}
     if "--probe" in given and not config.probes:
         given |= {"--probe-wait", "--probe-interval"}
     lost = [
