@@ -249,7 +249,7 @@ class ClientPaths:
             elif path.target == self._target and not answering:
                 return result  # the main path
             elif result.served_serial or path.target in answering:
-                return replace(result, target=path.label, rollback_helps=False, is_partial=True)
+                return _mark_partial(result, path)
             else:  # a firewall may admit only other hosts
                 silent.add(path.target)
                 remarks.append(describe_served_certificate_mismatch(result))
@@ -288,6 +288,16 @@ class HostPath(ClientPaths):
         result = self._connect(self._target, serial, self._name)
         self._paths = deque([(self._name, result)])
         return result
+
+
+def _mark_partial(result: ProbeResult, path: ClientPath) -> ProbeResult:
+    if not path.name and result.served_serial and not result.problem:
+        text = (
+            f"the default site at {path.target}, which answers clients that use this address, "
+            f"serves another certificate (serial {result.served_serial[:16]})"
+        )
+        result = replace(result, description=text)
+    return replace(result, target=path.label, rollback_helps=False, is_partial=True)
 
 
 def _get_boot_time() -> int:

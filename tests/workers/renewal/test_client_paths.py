@@ -19,6 +19,7 @@ from workers.renewal import client_paths, probe
 from workers.renewal.logic import ServedCertificate
 
 LOCAL, LAN = "tcp://127.0.0.1:443", "tcp://192.0.2.7:443"
+ADDED = "tcp://127.0.0.1:9443"
 NAMES = ("wiki.home.internal", "docs.home.internal", "*.apps.home.internal")
 WILDCARD, INVENTED = "*.lab.home.internal", "certmesh-probe.lab.home.internal"
 DEFAULT_SITE = ServedCertificate("bad", "subject CN=default")
@@ -33,11 +34,14 @@ class FakeServer:
         self.bound, self.connections = [ip_address(0)], 0
         self.is_wrong, self.outage = lambda *_: False, ""
         self.answers = {}
+        self.closed = set()
 
     def fetch(self, target, name, **_):
         self.connections += 1
         if self.outage:
             return ServedCertificate(problem=self.outage)
+        if target in self.closed:
+            return ServedCertificate(problem=client_paths.REFUSED)
         if name in self.answers:
             return self.answers[name]
         live = read_leaf_summary(self.harness.live / "cert.pem").serial
@@ -185,3 +189,37 @@ def test_timer_member_keeps_the_budget_and_the_turn_between_runs(server, monkeyp
     assert ({run() for _ in range(4)}, server.connections) == ({""}, 2)
     server.is_wrong = lambda _, name: name == NAMES[1]
     assert any(run() for _ in range(12))
+
+
+def test_wrong_certificate_at_an_address_is_blamed_on_the_default_site(server, monkeypatch):
+    monkeypatch.setattr(client_paths.addresses, "is_local_address", lambda _: True)
+    server.harness.names = (NAMES[0], "10.0.0.7")
+    server.is_wrong = lambda _, name: not name
+    assert "default site" in server.harness.add(probes=(LOCAL,), probe_wait_ms=0)
+
+
+def test_new_name_on_a_new_port_waits_for_its_site(server, home):
+    harness = server.harness
+    options = {"probes": (LOCAL, ADDED), "probe_wait_ms": 0, "command": log_events(home)}
+    harness.names = (*NAMES, "api.home.internal")
+    server.answers = {"api.home.internal": DEFAULT_SITE}
+    server.closed = {ADDED}
+    for renew in (False, True):
+        before = harness.report.serial
+        harness.add(renew=renew, **options)
+        assert harness.report.serial != before
+    assert server.check(6) == ["stale"] * 6
+    assert len(read_events(home)) == 3
+
+    server.answers, server.closed = {}, set()
+    assert server.check() == ["served"]
+    server.closed = {ADDED}
+    assert "rolled back" in harness.add(renew=True, **options)
+
+
+def test_port_that_never_opened_is_no_outage_after_a_rollback(server):
+    server.closed = {LOCAL, ADDED}
+    server.harness.add(probes=(LOCAL, ADDED), probe_wait_ms=0, renew=True)
+    server.closed = {ADDED}
+    server.check(every_s=5)
+    assert "serves the previous certificate again" in server.harness.report.detail

@@ -38,11 +38,10 @@ def begin(state: State, attempt: Progress) -> State:
         attempt = replace(
             attempt, previous=earlier.previous or attempt.previous, before=earlier.before
         )
-    unproven = frozenset() if health.is_working or health.is_partial else earlier.new_ports
     added = attempt.ports - (earlier.ports or attempt.ports)
     progress = replace(
         attempt,
-        new_ports=(added | unproven) & attempt.ports,
+        new_ports=(added | earlier.new_ports) & attempt.ports,
         phase="reloading",
         was_served=was_served,
         attempts=earlier.attempts + 1 if is_same else 1,
@@ -60,6 +59,7 @@ def note_reload(state: State, now: int, *, is_skipped: bool) -> State:
 
 def observe(state: State, seen: Observation, rules: Rules, now: int) -> State:
     """Return the state that follows from an observation."""
+    state = _note_working_ports(state, seen)
     progress = state.progress
     if progress.phase == "done":
         return _check(state, seen, rules, now)
@@ -127,6 +127,19 @@ def is_past_deadline(progress: Progress, rules: Rules, now: int) -> bool:
     return abs(now - progress.reloaded_at) * 1000 >= rules.wait_ms
 
 
+def _note_working_ports(state: State, seen: Observation) -> State:
+    if seen.probes is None:
+        return state
+    failing = {probe.target for probe in seen.probes if not (probe.served or probe.is_partial)}
+    progress = replace(state.progress, new_ports=state.progress.new_ports & failing)
+    return State(state.health, progress)
+
+
+def _omit_unopened_ports(progress: Progress, seen: Observation) -> list[logic.ProbeResult]:
+    """A new port that is still silent says nothing about what the service has loaded."""
+    return [p for p in seen.probes or () if p.served_serial or p.target not in progress.new_ports]
+
+
 def _watch(state: State, seen: Observation, rules: Rules, now: int) -> State:
     progress = state.progress
     is_over = seen.probes is not None and is_past_deadline(progress, rules, now)
@@ -156,8 +169,8 @@ def _must_roll_back(progress: Progress, seen: Observation, rules: Rules) -> bool
         return True
     if seen.unit in {"stopped", "crashing"}:
         return seen.unit == "crashing" and progress.was_served
-    faults = [probe for probe in seen.probes or () if not probe.served]
-    if not any(probe.rollback_helps for probe in faults):
+    faults = [probe for probe in seen.probes or () if not probe.served and probe.rollback_helps]
+    if not faults:
         return False
     has_worked = progress.was_served and any(p.target not in progress.new_ports for p in faults)
     is_broken = has_worked and not rules.is_device
@@ -190,10 +203,8 @@ def _schedule_retry(health: Health, progress: Progress, rules: Rules, now: int) 
 def _check(state: State, seen: Observation, rules: Rules, now: int) -> State:
     """Apply a routine probe of a certificate whose deployment has a result."""
     before = state.health
-    if seen.probes and state.is_rolled_back:
-        restored = (
-            "served" if seen.has_passed or logic.is_partly_served(seen.probes) else "unserved"
-        )
+    if state.is_rolled_back and (probes := _omit_unopened_ports(state.progress, seen)):
+        restored = "served" if all(p.served or p.is_partial for p in probes) else "unserved"
         return State(replace(before, restored=restored), state.progress)
     if seen.probes is None or (before.is_final and (before.has_fault or seen.has_passed)):
         return state
@@ -229,7 +240,7 @@ def _judge(state: State, seen: Observation, rules: Rules, now: int) -> Health:
         detail=_join(outcome.detail),
         step=logic.find_failed_step(seen.failures, probes),
         is_final=bool(seen.failures),
-        is_partial=logic.is_partly_served(probes),
+        is_partial=logic.is_partly_served(_omit_unopened_ports(progress, seen)),
         is_unverified=logic.is_unverified(probes),
     )
     if seen.unit == "crashing" and rules.is_watched and health.step != "copy":
