@@ -29,7 +29,10 @@ RECOVERY = (
 )
 NODE_SUITES = {
     "recovery": tuple(f"tests/system/faults/test_{name}.py" for name in RECOVERY),
-    "replacement": ("tests/system/packaging/test_machine_replacement.py",),
+    "replacement": (
+        "tests/system/packaging/test_machine_replacement.py",
+        "tests/system/packaging/test_key_secrets.py",
+    ),
     "processes": ("tests/system/faults/", "tests/workers/"),
     "network": ("tests/system/lab/",),
     "interop": ("tests/system/services/", "tests/system/ssh/"),
