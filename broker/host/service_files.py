@@ -25,17 +25,17 @@ def find_directory(paths: Paths, host: str) -> Path:
     return link if link.is_dir() and not link.is_symlink() else paths.certificates / SERVICES_DIR
 
 
-def migrate_legacy_directory(paths: Paths, host: str) -> None:
+def migrate_legacy_directory(paths: Paths, host: str) -> bool:
     """Migrate service certificates from their old location, `certs/HOST/services`.
 
-    A symlink to the new directory takes its place.
+    A symlink to the new directory takes its place. Return whether that exists now.
 
     An interrupted move resumes. With `[users]`, this process may write to the new directory but not
     to its parent, so the entries are moved one by one.
     """
     link, directory = _get_services_symlink_path(paths, host), paths.certificates / SERVICES_DIR
     if link.is_symlink():
-        return
+        return True
     if link.is_dir():
         if not directory.is_dir():
             ensure_private_directory(directory)
@@ -45,6 +45,7 @@ def migrate_legacy_directory(paths: Paths, host: str) -> None:
         link.rmdir()
     if link.parent.is_dir() and any(directory.glob("*.json")):
         link.symlink_to(Path("..", SERVICES_DIR))
+    return link.is_symlink()
 
 
 def _get_services_symlink_path(paths: Paths, host: str) -> Path:

@@ -1,6 +1,7 @@
 """Locations of a node's files, which are all under its home directory by default."""
 
 import os
+from functools import cached_property
 from pathlib import Path
 
 import msgspec
@@ -13,8 +14,11 @@ SOCKET_PATH_BYTES_MAX = 107
 """Longest path of a Unix socket on Linux (sun_path is 108 bytes with its NUL)."""
 
 
-class Paths(msgspec.Struct, frozen=True):
-    """The paths of one node. `home` is the directory that contains certmesh.toml."""
+class Paths(msgspec.Struct, frozen=True, dict=True):
+    """The paths of one node. `home` is the directory that contains certmesh.toml.
+
+    Idle processes ask for these every few seconds, and building a path is slow, so each is cached.
+    """
 
     home: Path
     data: Path
@@ -22,127 +26,127 @@ class Paths(msgspec.Struct, frozen=True):
     separate_users: bool = False
     """Processes run as different users (`[users]`), so each writes to a separate directory."""
 
-    @property
+    @cached_property
     def settings(self) -> Path:
         """The settings file."""
         return self.home / "certmesh.toml"
 
-    @property
+    @cached_property
     def supervisord(self) -> Path:
         """This node's supervisord configuration."""
         return self.home / "supervisord.conf"
 
-    @property
+    @cached_property
     def log(self) -> Path:
         """Directory of process logs."""
         return self.home / "log"
 
-    @property
+    @cached_property
     def ledger(self) -> Path:
         """The SQLite ledger."""
         return self.data / "ledger.db"
 
-    @property
+    @cached_property
     def archive(self) -> Path:
         """The archive file for old journal entries."""
         return self.ledger.with_suffix(".archive")
 
-    @property
+    @cached_property
     def authority(self) -> Path:
         """Directory of the CA's certificates, sealed keys and slots."""
         return self.data / "ca"
 
-    @property
+    @cached_property
     def certificates(self) -> Path:
         """Directory of `<name>/v0001/...` and the `live` link."""
         return self.data / "certs"
 
-    @property
+    @cached_property
     def trust(self) -> Path:
         """Directory of `ca.pem` and `crl.pem`, for other software on this machine."""
         return self.data / "trust"
 
-    @property
+    @cached_property
     def membership(self) -> Path:
         """The `Membership` of this node as JSON."""
         return self.data / "membership.json"
 
-    @property
+    @cached_property
     def timer(self) -> Path:
         """The file with the seconds between runs. It exists only if the node runs from a timer."""
         return self.data / "timer"
 
-    @property
+    @cached_property
     def ca_unlock_secret_file(self) -> Path:
         """The file with the secret that unlocks the CA key automatically (the credential slot)."""
         return self.data / "credentials" / "ca-unlock"
 
-    @property
+    @cached_property
     def holder_key(self) -> Path:
         """The private key file with which this machine proves that it may hold the CA key."""
         return self.data / "credentials" / "key-holder"
 
-    @property
+    @cached_property
     def shared_settings(self) -> Path:
         """The settings that key holders share, as this node's processes read them."""
         return self.data / shared.FILE_NAME
 
-    @property
+    @cached_property
     def shared_secrets(self) -> Path:
         """The broker's private copy of the shared settings, with their files and keys."""
         return self.data / "credentials" / "shared-settings"
 
-    @property
+    @cached_property
     def hook_log_file(self) -> Path:
         """The hook log, one JSON line per run, written by the renewal workers."""
         return (self.data / "hook-runs" if self.separate_users else self.data) / "hook-runs.ndjson"
 
-    @property
+    @cached_property
     def hook_lock(self) -> Path:
         """Guards the hook records. A settings change locks their directory until workers stop."""
         return self.hook_log_file.with_suffix(".lock")
 
-    @property
+    @cached_property
     def broker_runtime_dir(self) -> Path:
         """Directory of the broker's sockets and marker files. No other user can write to it."""
         return self.run / "broker" if self.separate_users else self.run
 
-    @property
+    @cached_property
     def console_runtime_dir(self) -> Path:
         """Directory of the console's socket."""
         return self.run / "console" if self.separate_users else self.run
 
-    @property
+    @cached_property
     def lock(self) -> Path:
         """The lock file that allows only one broker per data directory."""
         return self.data / "broker.lock"
 
-    @property
+    @cached_property
     def requests_socket(self) -> Path:
         """The ROUTER socket for ordinary requests."""
         return self.broker_runtime_dir / "broker.sock"
 
-    @property
+    @cached_property
     def control_socket(self) -> Path:
         """The ROUTER socket for heartbeats and other short, urgent requests. It is read first."""
         return self.broker_runtime_dir / "control.sock"
 
-    @property
+    @cached_property
     def events_socket(self) -> Path:
         """The PUB socket for events."""
         return self.broker_runtime_dir / "events.sock"
 
-    @property
+    @cached_property
     def offline_copy(self) -> Path:
         """What a key holder needs while it cannot use its PostgreSQL database."""
         return self.data / "ledger.offline"
 
-    @property
+    @cached_property
     def api_socket(self) -> Path:
         """The console's HTTP socket."""
         return self.console_runtime_dir / "api.sock"
 
-    @property
+    @cached_property
     def supervisor_socket(self) -> Path:
         """Supervisord's XML-RPC socket."""
         return self.run / "supervisor.sock"

@@ -65,6 +65,7 @@ class ServiceCertManager:
             store.live_symlink_path,
         )
         self._move_due_ms = self._policy_due_ms = 0
+        self._is_migrated = False
         self._renew_at = 0.0
         self._trust_stats: tuple[str, ...] = ()
 
@@ -79,7 +80,8 @@ class ServiceCertManager:
         `fetch_renew_at` returns the policy's fraction of the lifetime.
         Return a short delay if a service is waiting for something, and otherwise None.
         """
-        self._try_migrate_legacy_directory()
+        if not self._is_migrated:
+            self._try_migrate_legacy_directory()
         labels = self._list_labels()
         self._services = {label: s for label, s in self._services.items() if label in labels}
         if not labels:
@@ -147,7 +149,7 @@ class ServiceCertManager:
         host = self._node.store.host
         if boottime_ms() >= self._move_due_ms:
             try:
-                service_files.migrate_legacy_directory(self._node.paths, host)
+                self._is_migrated = service_files.migrate_legacy_directory(self._node.paths, host)
             except OSError as error:
                 self._move_due_ms = boottime_ms() + MOVE_RETRY_MS
                 detail = f"cannot move the service certificates: {error}"
