@@ -49,7 +49,8 @@ def site(tmp_path_factory) -> Iterator[Site]:
     with debian_host.boot_host(tmp_path_factory.mktemp("host")) as host:
         debian_host.install_debian_packages(host, "sudo", "cron")
         site = Site(host)
-        site.set_up(build_package())
+        # A service sends no alert for this long after `cert add`.
+        site.set_up(build_package(), "--setting", "health.grace=30s")
         yield site
 
 
