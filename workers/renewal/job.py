@@ -27,7 +27,7 @@ from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
-from broker.wire.renewal import RenewalAnswer, RenewWithLease, ReportOwnCertificate
+from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
 from workers.renewal import logic
@@ -97,7 +97,7 @@ class LocalRenewalRunner(msgspec.Struct):
     report_after_ms: int = REPORT_AFTER_MS
     services: ServiceCertManager | None = None
     is_monitor: Callable[[], bool] = lambda: True
-    _reported: tuple[ReportOwnCertificate, str] | None = None
+    _reported: object = None
     _peers: "PeerSession | None" = None
     _ssh: "SSHHostMaintainer | None" = None
 
@@ -111,7 +111,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
         The report goes out before any hooks run, because the listeners start once the broker knows
         the certificate and hooks can be slow. Return whether it was sent, which with `if_changed`
-        happens only if it differs from the last one or the CRL has changed.
+        happens only if the certificate, its state, the services or the CRL have changed.
         """
         repaired = self.deployer.repair_live_certificate(self.roots)
         was_sent = self._report_to_broker(if_changed=if_changed and not repaired)
@@ -145,6 +145,9 @@ class LocalRenewalRunner(msgspec.Struct):
         )
 
     def _report_to_broker(self, *, if_changed: bool = False) -> bool:
+        current = self._read_report_inputs()
+        if if_changed and current == self._reported:
+            return False
         report = self.deployer.build_deployment_report()
         if self.services is not None:
             services = self.services.list_reports() if self.is_monitor() else None
@@ -153,13 +156,22 @@ class LocalRenewalRunner(msgspec.Struct):
             report = msgspec.structs.replace(
                 report, ssh=self._ssh.report if self._ssh else UNCHECKED
             )
-        # A report also makes the broker look for a new CRL, for the `crl_changed` hooks.
-        current = report, get_crl_file_inode_and_mtime(self.ctx.paths.trust / CRL_FILE)
-        if if_changed and current == self._reported:
-            return False
         self.ctx.ask(report, Ack)
         self._reported = current
         return True
+
+    def _read_report_inputs(self) -> object:
+        """Read what other processes can change, which costs much less than building a report.
+
+        This process reports its own changes as it makes them.
+        """
+        return (
+            self.deployer.store.load_live_certificate(),
+            self.deployer.state_file.read(),
+            self.services.get_directory_stamp() if self.services else 0,
+            # A report also makes the broker look for a new CRL, for the `crl_changed` hooks.
+            get_crl_file_inode_and_mtime(self.ctx.paths.trust / CRL_FILE),
+        )
 
     def update_krls_and_renew_ssh_certificate(self) -> None:
         """Repair the SSH revocation lists, renew the SSH certificate if due, and report changes."""

@@ -72,6 +72,15 @@ def test_new_crl_is_reported_at_once(worker, paths):
     assert worker.iterate(2) == [True, False]
 
 
+def test_removed_service_is_reported_at_once(worker, paths):
+    config = paths.certificates / "_services/web.json"
+    config.parent.mkdir()
+    config.write_text("corrupt")
+    worker.iterate(2)
+    config.unlink()
+    assert worker.iterate(2) == [True, False]
+
+
 def test_damaged_certificate_is_reported_at_once(worker, paths):
     (paths.certificates / "nas/live/key.pem").write_text("damaged")
     assert worker.iterate(1) == [True]

@@ -137,6 +137,10 @@ class ServiceCertManager:
             reports.sort(key=lambda report: judge_report(report) not in PROBLEM_STATES)
         return tuple(reports[:DEPLOYMENTS_MAX])
 
+    def get_directory_stamp(self) -> int:
+        """Return a number that changes when a command adds, changes or removes a service."""
+        return _get_change_stamp(str(self._directory))
+
     def _list_labels(self) -> list[str]:
         try:
             names = os.listdir(self._directory)  # noqa: PTH208 (runs often, and Path is slow)
