@@ -112,6 +112,11 @@ class Paths(msgspec.Struct, frozen=True, dict=True):
         return self.run / "broker" if self.separate_users else self.run
 
     @cached_property
+    def restart_note(self) -> Path:
+        """The file that tells a stopping broker that it will be started again."""
+        return self.broker_runtime_dir / "restarting"
+
+    @cached_property
     def console_runtime_dir(self) -> Path:
         """Directory of the console's socket."""
         return self.run / "console" if self.separate_users else self.run

@@ -55,6 +55,9 @@ cat /var/lib/certmesh.removed/keys >&2 || :
 # Only now are the files of the old version gone.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
+    if systemctl --quiet is-active certmesh.service; then
+        /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.upgrade || :
+    fi
     systemctl try-restart certmesh.service
     for unit in certmesh-deploy.socket certmesh.timer; do
         ! systemctl --quiet is-enabled $unit 2>/dev/null || systemctl start $unit

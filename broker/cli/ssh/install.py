@@ -35,6 +35,7 @@ from broker.cli.terminal.prompt import ask_yes_no
 from broker.errors import ConflictError, DeadlineError, ForbiddenError, MeshError, StorageError
 from broker.host import openssh, openssh_config, sshd, sshd_usage
 from broker.host.openssh import SSHSetup
+from broker.runtime import restart_note
 from broker.runtime.files import fsync_directory
 from broker.wire.node import GetNode
 from broker.wire.problems import ProblemCode
@@ -165,7 +166,7 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
     if ctx.is_interactive and restart_would_lock_ca(api) and not ask_yes_no(ctx, LOCK_CONFIRMATION):
         raise ConflictError("canceled; nothing was changed")
     was_primary = api.call(GetNode()).role == "primary"
-    with as_root(ctx):
+    with restart_note.posted(ctx.paths), as_root(ctx):
         _write_or_delete_config_file(drop_in, SANDBOX_DROP_IN)
         run_system_command(("systemctl", "daemon-reload"))
         if not ctx.paths.timer.exists():

@@ -3,7 +3,7 @@
 import click
 import msgspec
 
-from broker.cli.commands.node.up import start_node, stop_node, wait_until_ready
+from broker.cli.commands.node.up import start_node, stop_for_restart, wait_until_ready
 from broker.cli.context import CLIContext
 from broker.cli.node import subprocesses
 from broker.cli.node.settings_file import add_toml_key, read_settings_text, remove_toml_key
@@ -52,7 +52,7 @@ def migrate(ctx: CLIContext, *, place: str) -> int:
     _run_migrate_subprocess(ctx, LedgerMigrationParams(address, only_look=True))
     if address:
         _confirm_failover_risk(ctx)
-    was_running = stop_node(ctx)
+    was_running = stop_for_restart(ctx)
     try:
         result = _run_migrate_subprocess(ctx, LedgerMigrationParams(address))
         _point_settings_at_new_database(ctx, address)

@@ -3,7 +3,7 @@
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands.node.up import start_node, stop_node, wait_until_ready
+from broker.cli.commands.node.up import start_node, stop_for_restart, wait_until_ready
 from broker.cli.context import CLIContext
 from broker.cli.node import reload, reload_plan
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
@@ -24,10 +24,9 @@ from broker.wire.problems import ProblemCode
 def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     """Restart the node, or some of its programs.
 
-    Programs restart one at a time, so a primary does not hand over to its standby as it does with
-    `certmesh down`. After an upgrade or a change of `pool.share_memory`, the whole node stops and
-    starts, so a standby does take over. A stopped node is started. Nothing is stopped if the
-    settings are invalid.
+    A primary keeps its role, whereas `certmesh down` hands it to a standby. Programs restart one at
+    a time, or all together after an upgrade or a change of `pool.share_memory`. A stopped node is
+    started. Nothing is stopped if the settings are invalid.
     """
     started_ms = boottime_ms()
     if ctx.paths.timer.exists():
@@ -53,7 +52,7 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
         plan = replace(reload.plan_reload(ctx, supervisor), stale=tuple(running))
         reload.apply_reload(ctx, supervisor, plan)
     else:
-        stop_node(ctx)
+        stop_for_restart(ctx)
         start_node(ctx)
     wait_until_ready(ctx)
     back_up_settings(ctx.settings_file)

@@ -33,6 +33,7 @@ from broker.cli.terminal.exit_status import NotReadyError
 from broker.clock import boottime_ms
 from broker.display.duration import format_duration
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
+from broker.runtime import restart_note
 from broker.runtime.exit_codes import Exit
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
@@ -130,6 +131,7 @@ def _exec_supervisord(ctx: CLIContext, supervisor: Supervisor, *, follow_logs: b
             f"the node in {ctx.home} is already running", hint=ctx.format_command("down")
         )
     _prepare_home_dirs_and_ownership(ctx)
+    restart_note.discard(ctx.paths)
     ProcessStartHistory(ctx.home).reset_all_backoffs()
     os.chdir(ctx.home)
     argv = supervisor.build_foreground_command()
@@ -160,7 +162,7 @@ def _stop_node_if_version_differs(ctx: CLIContext, supervisor: Supervisor) -> bo
     ctx.screen.print_note(
         f"restarting the node to switch to the installed version {compute_build_id()}"
     )
-    return stop_node(ctx)
+    return stop_for_restart(ctx)
 
 
 def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> bool:
@@ -268,6 +270,17 @@ def stop_node(ctx: CLIContext) -> bool:
     Raises:
         InternalError: The processes did not exit in time.
     """
+    restart_note.discard(ctx.paths)
+    return _stop_processes(ctx)
+
+
+def stop_for_restart(ctx: CLIContext) -> bool:
+    """Stop the node as `stop_node` does, but without giving up its role."""
+    with restart_note.posted(ctx.paths):
+        return _stop_processes(ctx)
+
+
+def _stop_processes(ctx: CLIContext) -> bool:
     if control.stop_with_systemd(ctx):
         return True
     process = Supervisor(ctx.paths).find_process()
@@ -278,7 +291,7 @@ def stop_node(ctx: CLIContext) -> bool:
 
 
 def start_node(ctx: CLIContext) -> None:
-    """Start the node again after `stop_node`, without waiting for it to be ready.
+    """Start the node again after it was stopped, without waiting for it to be ready.
 
     Raises:
         InternalError: supervisord failed to start.
@@ -298,6 +311,7 @@ def _start_supervisor(ctx: CLIContext, supervisor: Supervisor) -> None:
     if control.start_with_systemd(ctx):
         return
     _prepare_home_dirs_and_ownership(ctx)
+    restart_note.discard(ctx.paths)
     supervisor.start()
 
 
