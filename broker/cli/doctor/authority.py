@@ -8,6 +8,7 @@ import msgspec
 from cryptography import x509
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.display import thresholds
@@ -19,7 +20,7 @@ NAME = "CA"
 
 
 class CAStatus(msgspec.Struct, frozen=True):
-    """The earliest expiry in the CA chain, and the state of the CA key.
+    """The earliest expiry in the CA chain, for when the broker reports no problem with the CA.
 
     If `root_expires_later` is true, the intermediate CA certificate can be renewed on the host
     named by `root_key_host`. Otherwise the CA must be replaced by a rollover.
@@ -27,7 +28,6 @@ class CAStatus(msgspec.Struct, frozen=True):
 
     not_after: int
     is_holder: bool
-    is_locked: bool
     root_expires_later: bool = False
     root_key_host: str = "the primary"
 
@@ -55,39 +55,31 @@ def check_ca_expiry_and_lock_state(node: DoctorContext) -> Iterator[Finding]:
     if not expiries:
         yield Finding(NAME, "skip", "this host has no CA certificate yet")
         return
-    is_locked = node.status is not None and node.status.node.ca == "locked"
+    if problems := health.list_for_check(node, "ca"):
+        yield from (health.to_finding(NAME, problem) for problem in problems)
+        return
     issuing, *roots = expiries
     authority = CAStatus(
         min(expiries),
         is_holder,
-        is_locked,
         issuing < min(roots, default=0),
         _find_root_key_host(node),
     )
-    yield from build_ca_expiry_and_lock_findings(
-        authority, node.now, node.format_command("ca unlock")
-    )
+    yield from build_expiry_findings(authority, node.now)
 
 
-def build_ca_expiry_and_lock_findings(
-    authority: CAStatus, now: int, unlock_command: str
-) -> Iterator[Finding]:
-    """Yield the CA findings. `unlock_command` is the hint for a locked key."""
+def build_expiry_findings(authority: CAStatus, now: int) -> Iterator[Finding]:
     remaining = format_time_left(authority.not_after, now)
     renew_hint = "certmesh ca rollover start, on the primary"
     if authority.root_expires_later:
         renew_hint = f"certmesh ca renew, on {authority.root_key_host}"
-    if authority.is_locked:
-        yield Finding(
-            NAME, "fail", "the CA key is locked on this host, so it cannot sign", unlock_command
-        )
     if authority.not_after <= now:
         yield Finding(
             NAME, "fail", f"{remaining}: the CA can no longer issue certificates", renew_hint
         )
     elif authority.not_after - now < thresholds.CA_EXPIRY_WARNINGS_S[0]:
         yield Finding(NAME, "warn", remaining, renew_hint)
-    elif not authority.is_locked:
+    else:
         yield Finding(
             NAME, "ok", f"{remaining}{', CA key is on this host' if authority.is_holder else ''}"
         )

@@ -1,6 +1,6 @@
 """Check that this host's certificate matches its key, chains to the pinned root and is current."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -14,13 +14,14 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
 from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node import certificates
-from broker.display import thresholds
 from broker.display.duration import format_duration, format_time_left
 from broker.display.formatting import short_serial
 from broker.wire.node import Membership
+from broker.wire.problems import HealthProblem
 
 NAME = "certificate"
 
@@ -30,17 +31,15 @@ class LiveCertificateStatus(msgspec.Struct, frozen=True):
 
     Attributes:
         leaf: A summary of the certificate.
-        renew_at: The time at which renewal is due.
+        renew_at: When the broker plans the renewal, or None if it does not say.
         mismatched_keys: Files whose private key does not match the certificate.
         chain_error: Why the chain does not verify against the pinned root; empty if it does.
-        delivery_error: Why the last deployment failed; empty if it succeeded.
     """
 
     leaf: certificates.LeafSummary
-    renew_at: int
+    renew_at: int | None
     mismatched_keys: tuple[str, ...] = ()
     chain_error: str = ""
-    delivery_error: str = ""
 
 
 def check_live_cert_key_chain_and_expiry(node: DoctorContext) -> Iterator[Finding]:
@@ -67,13 +66,17 @@ def check_live_cert_key_chain_and_expiry(node: DoctorContext) -> Iterator[Findin
             NAME, "fail", f"{live} contains no usable certificate: {error}", renew_command
         )
     else:
-        yield from build_certificate_findings(facts, node.now, renew_command)
+        problems = health.list_for_check(node, NAME)
+        yield from build_certificate_findings(facts, node.now, renew_command, problems)
 
 
 def build_certificate_findings(
-    facts: LiveCertificateStatus, now: int, renew_command: str
+    facts: LiveCertificateStatus,
+    now: int,
+    renew_command: str,
+    problems: Sequence[HealthProblem] = (),
 ) -> Iterator[Finding]:
-    """Yield the key, chain and expiry findings. `renew_command` is the hint for failures."""
+    """Yield the key, chain and expiry findings. The broker's `problems` take precedence."""
     leaf = facts.leaf
     if facts.mismatched_keys:
         key_files = ", ".join(facts.mismatched_keys)
@@ -87,43 +90,35 @@ def build_certificate_findings(
     else:
         yield Finding("chain", "ok", "chains to the pinned root")
     summary = f"{short_serial(leaf.serial)} {format_time_left(leaf.not_after, now)}"
-    overdue_s = now - facts.renew_at
-    if leaf.not_before > now:
+    if problems:
+        yield from (health.to_finding(NAME, problem) for problem in problems)
+    elif leaf.not_before > now:
         early = f"not valid for another {format_duration(leaf.not_before - now)}; check the clock"
         yield Finding(NAME, "fail", early, "timedatectl")
     elif leaf.not_after < now:
         yield Finding(NAME, "fail", summary, renew_command)
-    elif thresholds.is_renewal_overdue(facts.renew_at, leaf.not_after, now):
-        cause = f": {facts.delivery_error}" if facts.delivery_error else ""
-        yield Finding(
-            NAME,
-            "warn",
-            f"{summary}, renewal overdue by {format_duration(overdue_s)}{cause}",
-            renew_command,
-        )
+    elif facts.renew_at is None:
+        yield Finding(NAME, "ok", summary)
+    elif facts.renew_at <= now:
+        yield Finding(NAME, "ok", f"{summary}, due for renewal")
     else:
-        schedule = (
-            "due for renewal" if overdue_s >= 0 else f"renews in {format_duration(-overdue_s)}"
-        )
-        yield Finding(NAME, "ok", f"{summary}, {schedule}")
+        yield Finding(NAME, "ok", f"{summary}, renews in {format_duration(facts.renew_at - now)}")
 
 
 def _read_live_certificate_status(
     live: Path, membership: Membership, node: DoctorContext
 ) -> LiveCertificateStatus:
     certificate = x509.load_pem_x509_certificate((live / "cert.pem").read_bytes())
-    leaf, policy = certificates.summarize_certificate(certificate), node.settings.policy
-    last = certificates.read_last_deployment_result(live.parent)
+    own = node.status.own if node.status else None
     return LiveCertificateStatus(
-        leaf=leaf,
-        renew_at=leaf.compute_renewal_time(policy.renew_at, policy.leaf_lifetime.s),
+        leaf=certificates.summarize_certificate(certificate),
+        renew_at=own.renew_at if own else None,
         mismatched_keys=tuple(
             name
             for name in ("key.pem", "combined.pem")
             if not _key_matches_certificate(live / name, certificate)
         ),
         chain_error=_find_chain_error(certificate, live / "chain.pem", membership),
-        delivery_error=last.detail if last.state == "failed" else "",
     )
 
 

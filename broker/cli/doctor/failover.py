@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
+from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.options import derive_node_name_from_hostname
@@ -64,6 +65,8 @@ def check_standby_readiness(ctx: DoctorContext) -> Iterator[Finding]:
             endpoint for endpoint in node.key_holders if not is_mesh_port_reachable(endpoint)
         ]
         yield from evaluate_key_holder_reachability(node.key_holders, unreachable)
+    elif problems := health.list_for_check(ctx, STANDBY):
+        yield from (health.to_finding(STANDBY, problem) for problem in problems)
     else:
         yield from evaluate_standby_readiness(
             ctx.status, ctx.format_command("standby nominate HOST")
@@ -93,7 +96,7 @@ def evaluate_key_holder_reachability(
 
 
 def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Iterator[Finding]:
-    """Yield the readiness of the standbys. `nominate_command` is the hint if there are none."""
+    """Describe standbys that the broker has no problem with, or suggest `nominate_command`."""
     if view.node.mesh is None:
         yield Finding(STANDBY, "skip", "this host is not a member of any mesh")
     elif view.node.storage and not view.standbys:
@@ -105,10 +108,6 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
             "no standby is configured, so failover is not possible",
             nominate_command,
         )
-    elif unready := standby_text.list_unready_standbys(view.standbys):
-        for standby in unready:
-            detail = f"standby {standby.host} is {standby_text.format_standby_state(standby)}"
-            yield Finding(STANDBY, "warn", detail, standby.hint or "certmesh standby list")
     elif loss := survival.explain_database_loss(view):
         yield Finding(STANDBY, "warn", loss, survival.DATABASE_HINT)
     elif partitioned := [
@@ -127,9 +126,14 @@ def evaluate_standby_readiness(view: StatusView, nominate_command: str) -> Itera
         for standby in view.standbys
         if standby.state == "ready"
     ]:
-        yield Finding(STANDBY, "ok", f"{abbreviate_list(ready)} can take over")
+        mode = view.takeover.mode if view.takeover else None
+        if mode == "unwitnessed":
+            yield Finding(STANDBY, "warn", survival.describe(view).text, "certmesh host list")
+        else:
+            condition = " once you promote it" if mode == "manual" else ""
+            yield Finding(STANDBY, "ok", f"{abbreviate_list(ready)} can take over{condition}")
     else:
-        yield Finding(STANDBY, "skip", "no standby is ready yet", "certmesh standby list")
+        yield Finding(STANDBY, "skip", "no standby is ready", "certmesh standby list")
 
 
 def check_peer_discovery(node: DoctorContext) -> Iterator[Finding]:

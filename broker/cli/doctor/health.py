@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.display import health
-from broker.wire.problems import ProblemCode
+from broker.wire.problems import HealthProblem, ProblemCode
 
 NAME = "health"
 CHECK_BY_CODE: dict[str, str] = {
@@ -14,6 +14,7 @@ CHECK_BY_CODE: dict[str, str] = {
     ProblemCode.CA_LOCKED: "ca",
     ProblemCode.CERTIFICATE_EXPIRED: "certificate",
     ProblemCode.CERTIFICATE_MISSING: "certificate",
+    ProblemCode.CERTIFICATE_NOT_YET_VALID: "certificate",
     ProblemCode.CERTIFICATE_UNUSABLE: "certificate",
     ProblemCode.CLOCK_SKEWED: "clock",
     ProblemCode.MEMBER_OFFLINE: "deployments",
@@ -21,7 +22,39 @@ CHECK_BY_CODE: dict[str, str] = {
     ProblemCode.PROCESS_DOWN: "processes",
     ProblemCode.STANDBY_NOT_READY: "standby",
 }
-"""The problems that another check also looks for."""
+"""The problems that belong to another check."""
+
+
+def list_problems(node: DoctorContext) -> tuple[HealthProblem, ...]:
+    """Return the broker's problems, or none if it does not answer."""
+    if node.status is None:
+        return ()
+    return health.collect_health_problems(
+        node.status, node.settings.failover.tick.ms, node.format_command
+    )
+
+
+def list_for_check(node: DoctorContext, check: str) -> list[HealthProblem]:
+    """Return the problems that a check shows in place of a judgment of its own."""
+    return [problem for problem in list_problems(node) if _find_check(node, problem) == check]
+
+
+def to_finding(name: str, problem: HealthProblem) -> Finding:
+    detail = problem.text.removesuffix(f": {problem.remedy}")
+    hint = "" if problem.remedy == "certmesh doctor" else problem.remedy
+    return Finding(name, "fail" if problem.severity == "error" else "warn", detail, hint)
+
+
+def _find_check(node: DoctorContext, problem: HealthProblem) -> str | None:
+    if problem.node or node.status is None:
+        return None
+    host = node.status.node.host
+    if problem.code == ProblemCode.MEMBER_RENEWAL_OVERDUE and problem.subject == host:
+        return "certificate"
+    others = (e for e in node.status.deployments if e.kind != "host" or e.host != host)
+    if any(entry.warning == problem.text for entry in others):
+        return "deployments"
+    return CHECK_BY_CODE.get(problem.code)
 
 
 def check_health(node: DoctorContext) -> Iterator[Finding]:
@@ -29,18 +62,10 @@ def check_health(node: DoctorContext) -> Iterator[Finding]:
     view = node.status
     if view is None or view.node.mesh is None:
         return  # other checks report that
-    problems = health.collect_health_problems(
-        view, node.settings.failover.tick.ms, node.format_command
-    )
-    of_deployments = {
-        e.warning for e in view.deployments if e.kind != "host" or e.host != view.node.host
-    }
+    problems = list_problems(node)
     for problem in problems:
-        check = "deployments" if problem.text in of_deployments else CHECK_BY_CODE.get(problem.code)
-        if problem.node or check not in node.settled_checks:
-            detail = problem.text.removesuffix(f": {problem.remedy}")
-            hint = "" if problem.remedy == "certmesh doctor" else problem.remedy
-            yield Finding(NAME, "fail" if problem.severity == "error" else "warn", detail, hint)
+        if _find_check(node, problem) not in node.settled_checks:
+            yield to_finding(NAME, problem)
     if caveat := health.describe_unknown_mesh(view):
         yield Finding(NAME, "skip", caveat)
     elif not problems:

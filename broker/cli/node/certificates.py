@@ -24,7 +24,7 @@ class LeafSummary(msgspec.Struct, frozen=True):
     not_after: int
     names: tuple[str, ...]
 
-    def compute_renewal_time(self, fraction: float, lifetime_s: int) -> int:
+    def estimate_renewal_time(self, fraction: float, lifetime_s: int) -> int:
         """Return the time at which `fraction` of the certificate's lifetime has elapsed.
 
         The time is computed back from the expiry, with the lifetime capped at the policy's

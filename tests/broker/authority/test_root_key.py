@@ -29,7 +29,7 @@ from broker.wire.failover import (
 )
 from broker.wire.ids import Service
 from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
-from broker.wire.node import GetStatus, StatusView
+from broker.wire.node import GetStatus, StatusView, TakeoverOutlook
 from broker.wire.recovery_kit import SetRootKeyAccess
 from broker.wire.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
 from tests.support.mesh import key_slot_helpers
@@ -61,7 +61,9 @@ def locate(node: InProcessNode) -> str:
 def drill(node: InProcessNode) -> str:
     view = node.ask(Service.CONSOLE, ListStandbys(), StandbyListView)
     report = DrillReport((), node.host, view.primary, (), 2)
-    steps = FailoverForecast(view, report, FailoverSettings(), wall_clock_s()).iter_drill_results()
+    steps = FailoverForecast(
+        view, report, FailoverSettings(), wall_clock_s(), TakeoverOutlook("automatic")
+    ).iter_drill_results()
     return next(step.state for step in steps if step.name == "root key")
 
 

@@ -27,6 +27,7 @@ from broker.wire.failover import (
 )
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
+from broker.wire.node import TakeoverOutlook
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh
 
@@ -161,7 +162,9 @@ def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_dr
     for asked in ("atlas", "birch"):
         assert get_standby_line(mesh, asked).state == "lagging"
         view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
-        forecast = FailoverForecast(view, report, FailoverSettings(), wall_clock_s())
+        forecast = FailoverForecast(
+            view, report, FailoverSettings(), wall_clock_s(), TakeoverOutlook("automatic")
+        )
         assert compute_drill_exit_status(list(forecast.iter_drill_results())) == Exit.FAILED
     assert not handover.list_ready_standbys(mesh["atlas"].broker.subsystems.failover, boottime_ms())
     monkeypatch.undo()

@@ -63,7 +63,7 @@ fail  processes         the node is not running
 ok    CA                3650 d left, CA key is on this host
 ok    pair              key and certificate match
 ok    chain             chains to the pinned root
-ok    certificate       SERIAL 28 d left, renews in 19 d
+ok    certificate       SERIAL 28 d left
 ok    survival          works without a CA until DAY (28 d), when the certificate expires
 skip  served            no ports are listed in [renewal] probe
 skip  hooks             no deploy hooks are configured
@@ -195,10 +195,12 @@ def write_crls(node: Paths, left_s: int) -> None:
     (node.trust / "crl.pem").write_text(encode_crl_pem(crl) + encode_crl_pem(created.root_crl))
 
 
-def test_doctor_warns_of_overdue_renewal(stopped_node_paths: Paths, certmesh: Certmesh) -> None:
+def test_doctor_guesses_no_due_time_for_a_stopped_node(
+    stopped_node_paths: Paths, certmesh: Certmesh
+) -> None:
     install_certificate(FailoverDrillTestMesh(stopped_node_paths, Settings()), age_s=28 * 86_400)
     finding = run_doctor_and_get_findings(certmesh)["certificate"]
-    assert (finding["state"], "overdue" in finding["detail"]) == ("warn", True)
+    assert (finding["state"], "renew" in finding["detail"]) == ("ok", False)
 
 
 @pytest.fixture

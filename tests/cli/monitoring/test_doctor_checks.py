@@ -88,21 +88,15 @@ def test_disk_check_covers_free_space_inodes_and_read_only_mount(
 
 def test_ca_check_warns_one_year_before_expiry() -> None:
 
-    def ca_check_states(days: int, *, locked: bool = False) -> list[str]:
-        found = CAStatus(NOW + days * DAY_S, is_holder=True, is_locked=locked)
-        return [
-            finding.state
-            for finding in authority.build_ca_expiry_and_lock_findings(
-                found, NOW, "certmesh ca unlock"
-            )
-        ]
+    def ca_check_states(days: int) -> list[str]:
+        found = CAStatus(NOW + days * DAY_S, is_holder=True)
+        return [finding.state for finding in authority.build_expiry_findings(found, NOW)]
 
     assert (ca_check_states(400), ca_check_states(300), ca_check_states(-1)) == (
         ["ok"],
         ["warn"],
         ["fail"],
     )
-    assert ca_check_states(400, locked=True) == ["fail"]
 
 
 @pytest.mark.parametrize(
@@ -115,11 +109,10 @@ def test_expiring_ca_hint_suggests_renewal_only_if_the_root_expires_later(
     found = CAStatus(
         NOW + DAY_S,
         is_holder=True,
-        is_locked=False,
         root_expires_later=outlived,
         root_key_host="nas",
     )
-    [result] = authority.build_ca_expiry_and_lock_findings(found, NOW, "")
+    [result] = authority.build_expiry_findings(found, NOW)
     assert result.hint == f"certmesh {words}"
 
 
@@ -135,7 +128,6 @@ def test_certificate_check_describes_each_validity_phase() -> None:
     assert "check the clock" in certificate_check_detail(NOW - 60)
     assert "renews in 20 d" in certificate_check_detail(NOW)
     assert "due for renewal" in certificate_check_detail(NOW + 21 * DAY_S)
-    assert "overdue by 4 d" in certificate_check_detail(NOW + 24 * DAY_S)
     assert "expired" in certificate_check_detail(NOW + 31 * DAY_S)
 
 
@@ -206,7 +198,7 @@ def test_process_check_distinguishes_suspended_supervisord_from_stopped_node() -
     assert [finding.detail for finding in found] == ["supervisord was suspended by a signal"]
 
 
-def test_standby_check_reports_ready_missing_locked_and_unreachable_standbys() -> None:
+def test_standby_check_reports_ready_and_missing_standbys() -> None:
 
     def standby_findings(*lines: object) -> list[tuple[str, str]]:
         view = status(standbys=lines)
@@ -221,13 +213,8 @@ def test_standby_check_reports_ready_missing_locked_and_unreachable_standbys() -
     assert standby_findings(sample_primary_entry()) == [
         ("skip", "no standby is configured, so failover is not possible")
     ]
-    assert standby_findings(sample_primary_entry(), standby("nas", "locked"))[0][0] == "warn"
+    assert standby_findings(sample_primary_entry(), standby("nas", "locked"))[0][0] == "skip"
     assert standby_findings(sample_primary_entry(), standby("nas", "primary"))[0][0] == "skip"
-    shut = standby("nas", "unreachable", reason="unreachable at 10.0.0.2:7643", hint="open it")
-    (found,) = failover.evaluate_standby_readiness(
-        status(standbys=(sample_primary_entry(), shut)), "nominate"
-    )
-    assert (found.detail, found.hint) == (f"standby nas is {shut.reason}", shut.hint)
     assert next(failover.evaluate_key_holder_reachability([], [])).state == "skip"
 
 

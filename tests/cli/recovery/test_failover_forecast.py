@@ -9,6 +9,8 @@ from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.node import TakeoverMode, TakeoverOutlook
+from broker.wire.problems import HealthProblem, ProblemCode
 from tests.support.cli.sample_views import (
     DAY_S,
     NOW,
@@ -44,7 +46,8 @@ def make_forecast_from_standby_list(
     view: StandbyListView, copy: DrillReport = DRILL_REPORT, **rules: object
 ) -> FailoverForecast:
     """Build a forecast from a `StandbyListView` and failover settings."""
-    return FailoverForecast(view, copy, FailoverSettings(**rules), NOW)  # type: ignore[arg-type]  # named settings
+    outlook = TakeoverOutlook("automatic")
+    return FailoverForecast(view, copy, FailoverSettings(**rules), NOW, outlook)  # type: ignore[arg-type]  # named settings
 
 
 def find_forecast_step(prediction: FailoverForecast, name: str) -> DrillCheckResult:
@@ -160,43 +163,33 @@ def test_forecast_excludes_a_standby_that_is_missing_from_the_copied_ledger() ->
 
 
 @pytest.mark.parametrize(
-    ("rules", "others", "state", "takeover_ms"),
+    ("mode", "state", "takeover_ms"),
     [
-        ({"mode": "manual"}, 5, "fail", None),
-        ({"mode": "witnessed", "witnesses": 3}, 5, "ok", 45_000),
-        ({"mode": "witnessed", "witnesses": 4}, 5, "fail", None),
-        ({"lone_pair": "caretaker"}, 1, "warn", 45_000),
-        ({"lone_pair": "wait"}, 1, "fail", None),
-        ({"lone_pair": "take-over"}, 1, "ok", 45_000),
-        ({"lone_pair": "wait"}, 2, "ok", 45_000),
+        ("automatic", "ok", 45_000),
+        ("caretaker", "warn", 45_000),
+        ("manual", "fail", None),
+        ("unwitnessed", "fail", None),
     ],
 )
-def test_forecast_depends_on_failover_mode_and_on_settings_for_two_node_mesh(
-    rules: dict[str, object], others: int, state: str, takeover_ms: int | None
+def test_drill_follows_the_broker_however_many_hosts_are_enrolled(
+    mode: TakeoverMode, state: str, takeover_ms: int | None
 ) -> None:
-    copy = msgspec.structs.replace(DRILL_REPORT, others=others)
-    prediction = make_failover_forecast(copy=copy, **rules)
-    assert (find_forecast_step(prediction, "takeover time").state, prediction.takeover_ms) == (
-        state,
-        takeover_ms,
-    )
+    prediction = msgspec.structs.replace(make_failover_forecast(), outlook=TakeoverOutlook(mode))
+    assert find_forecast_step(prediction, "takeover time").state == state
+    assert prediction.takeover_ms == takeover_ms
 
 
-@pytest.mark.parametrize(
-    ("has_ocsp", "others", "states"), [(True, 1, ["warn"]), (True, 2, []), (False, 1, [])]
-)
-def test_forecast_warns_that_ocsp_needs_both_nodes_of_a_pair(
-    *, has_ocsp: bool, others: int, states: list[str]
-) -> None:
-    copy = msgspec.structs.replace(DRILL_REPORT, others=others)
-    prediction = msgspec.structs.replace(make_failover_forecast(copy=copy), has_ocsp=has_ocsp)
-    assert [step.state for step in prediction.iter_drill_results() if step.name == "OCSP"] == states
+def test_drill_warns_if_the_broker_expects_ocsp_to_pause() -> None:
+    outlook = TakeoverOutlook("caretaker", pauses_ocsp=True)
+    prediction = msgspec.structs.replace(make_failover_forecast(), outlook=outlook)
+    assert find_forecast_step(prediction, "OCSP").state == "warn"
 
 
-def test_forecast_run_on_the_primary_does_not_overcount_failover_witnesses() -> None:
-    here = msgspec.structs.replace(DRILL_REPORT, host="atlas")
-    assert make_failover_forecast(copy=here, mode="witnessed", witnesses=3).takeover_ms == 45_000
-    assert make_failover_forecast(copy=here, mode="witnessed", witnesses=4).takeover_ms is None
+def test_expired_certificate_fails_the_drill_if_the_broker_reports_it() -> None:
+    copy = msgspec.structs.replace(DRILL_REPORT, survives_until=NOW)
+    problems = (HealthProblem(ProblemCode.MEMBER_EXPIRED, "pi has expired"),)
+    prediction = msgspec.structs.replace(make_failover_forecast(copy=copy), problems=problems)
+    assert find_forecast_step(prediction, "without any CA").state == "fail"
 
 
 def test_takeover_time_uses_configured_grace_period_rank_delay_and_probe_interval() -> None:
@@ -235,8 +228,8 @@ def test_forecast_warns_when_takeover_is_currently_blocked() -> None:
     ("until", "state"),
     [
         (None, "warn"),
-        (NOW, "fail"),
-        (NOW - 1, "fail"),
+        (NOW, "skip"),
+        (NOW - 1, "skip"),
         (NOW + 44, "warn"),
         (NOW + 46, "ok"),
     ],

@@ -15,6 +15,7 @@ from broker.errors import NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
+from broker.wire.node import TakeoverOutlook
 from broker.wire.problems import HealthProblem, ProblemCode
 from tests.support.cli.cli_runner import COMMAND, Certmesh
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
@@ -29,6 +30,7 @@ from tests.support.polling import eventually, list_child_pids
 
 LIST = ("GET", "/v1/standbys")
 STATUS = ("GET", "/v1/status?limit=1")
+AUTOMATIC = TakeoverOutlook("automatic")
 RECORD_DRILL = ("POST", "/v1/drills")
 
 EXPECTED_OUTPUT = """\
@@ -66,7 +68,7 @@ def console_with_ready_standby(drill_mesh: FailoverDrillTestMesh) -> Iterator[Fa
         fake.answer(
             *LIST, sample_standby_list(sample_primary_entry(), standby("nas", last_heard_at=heard))
         )
-        fake.answer(*STATUS, status())
+        fake.answer(*STATUS, status(takeover=AUTOMATIC))
         yield fake
 
 
@@ -128,9 +130,19 @@ def test_drill_warns_if_sign_in_fails_on_a_key_holder(
     console_with_ready_standby: FakeConsole, certmesh: Certmesh
 ) -> None:
     problem = HealthProblem(ProblemCode.LOGIN_PROVIDER_UNUSABLE, "nobody can sign in through nas")
-    console_with_ready_standby.answer(*STATUS, status(problems=(problem,)))
+    console_with_ready_standby.answer(*STATUS, status(takeover=AUTOMATIC, problems=(problem,)))
     steps = certmesh("drill", "primary-loss", "--json").body["steps"]
     assert [step["name"] for step in steps if step["state"] == "warn"] == ["sign-in"]
+
+
+@pytest.mark.faults
+@pytest.mark.parametrize("outlook", [TakeoverOutlook("unwitnessed"), None])
+def test_drill_promises_no_takeover_that_the_broker_does_not(
+    console_with_ready_standby: FakeConsole, certmesh: Certmesh, outlook: TakeoverOutlook | None
+) -> None:
+    console_with_ready_standby.answer(*STATUS, status(takeover=outlook))
+    result = certmesh("drill", "primary-loss", "--json")
+    assert (result.status, result.body["takeover_s"]) == (Exit.FAILED, None)
 
 
 @pytest.mark.faults

@@ -1,6 +1,7 @@
 """`certmesh cert`: inspect and renew this host's certificate."""
 
 import select
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -335,14 +336,13 @@ def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSumma
 def needs_renewal(ctx: CLIContext, *, file: str | None, expires_in: Duration | None) -> int:
     """Check whether a certificate is due for renewal.
 
-    Checks FILE, or this host's certificate by default. Works while the node is stopped. Exit
-    status: 0 due, 1 not due, 2 missing, 255 other error.
+    Checks FILE, or this host's certificate by default. For any other certificate, or while the node
+    is stopped, the due time is estimated from this host's settings. Exit status: 0 due, 1 not due,
+    2 missing, 255 other error.
     """
     try:
         leaf = _read_certificate(file or str(get_live_certificate_dir(ctx) / "cert.pem"))
-        due_at = (
-            leaf.not_after - expires_in.s if expires_in else _compute_renewal_due_time(ctx, leaf)
-        )
+        due_at = leaf.not_after - expires_in.s if expires_in else _find_due_time(ctx, leaf)
     except (FileNotFoundError, errors.NoMeshError):
         return _print_needs_renewal_result(ctx, EXIT_MISSING, "missing")
     except errors.MeshError as error:
@@ -370,10 +370,15 @@ def _read_certificate(source: str) -> certificates.LeafSummary:
         raise errors.MalformedMessageError(error.detail, hint=error.hint) from None
 
 
-def _compute_renewal_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
-    """Apply this node's policy, or the default one on a host without a node."""
+def _find_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
+    """Return the broker's plan for this certificate, or else an estimate from local settings."""
+    with suppress(errors.MeshError):
+        if not ctx.paths.timer.exists():  # asking would start a timer member, which then renews
+            view = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView)
+            if view.renew_at is not None and view.serial.lstrip("0") == leaf.serial:
+                return view.renew_at
     policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
-    return leaf.compute_renewal_time(policy.renew_at, policy.leaf_lifetime.s)
+    return leaf.estimate_renewal_time(policy.renew_at, policy.leaf_lifetime.s)
 
 
 def _print_needs_renewal_result(ctx: CLIContext, status: int, state: str) -> int:

@@ -57,7 +57,7 @@ def primary_loss(ctx: CLIContext) -> int:
     ctx.screen.print_note("running the drill on a copy; live data is not changed")
     report = run_drill_subprocess(ctx, "rehearse", "simulating a failover")
     forecast, forecast_steps = _forecast_failover(ctx, report)
-    steps = (*report.steps, *forecast_steps, *(_check_sign_in(ctx) if forecast else ()))
+    steps = (*report.steps, *forecast_steps)
     status = compute_drill_exit_status(steps)
     summary = _summarize_primary_loss_drill(forecast, steps, status)
     if ctx.json:
@@ -70,12 +70,11 @@ def primary_loss(ctx: CLIContext) -> int:
     return status
 
 
-def _check_sign_in(ctx: CLIContext) -> Iterator[DrillCheckResult]:
+def _check_sign_in(status: StatusView) -> Iterator[DrillCheckResult]:
     """Warn if people cannot sign in through some key holder, which may be the one that is left."""
-    with contextlib.suppress(MeshError):  # the forecast reports a node that does not answer
-        for problem in ctx.create_api_client().get("/v1/status?limit=1", StatusView).problems:
-            if problem.code.startswith("login."):
-                yield DrillCheckResult("sign-in", "warn", problem.text, problem.remedy)
+    for problem in status.problems:
+        if problem.code.startswith("login."):
+            yield DrillCheckResult("sign-in", "warn", problem.text, problem.remedy)
 
 
 @drill.command()
@@ -165,28 +164,31 @@ def _print_and_record_drill_result(
 def _forecast_failover(
     ctx: CLIContext, report: DrillReport
 ) -> tuple[FailoverForecast | None, tuple[DrillCheckResult, ...]]:
-    """Forecast a failover from the live standby states.
-
-    The forecast is None if they are unknown.
-    """
-    settings = ctx.settings
-    has_database = bool(settings.broker.database)
+    """Ask the broker for its forecast, which is None if it gives none."""
     try:
         api = ctx.create_api_client()
         view = api.call(ListStandbys())
-        status = api.get("/v1/status?limit=1", StatusView) if has_database else None
+        status = api.get("/v1/status?limit=1", StatusView)
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
+    if status.takeover is None:
+        detail = "the broker gives no forecast; it may still be running an older release"
+        return None, (DrillCheckResult("succession", "fail", detail, ctx.format_command("up")),)
     forecast = FailoverForecast(
         view,
         report,
-        takeover.get_for_successor(settings.failover, view.lines),
+        takeover.get_for_successor(ctx.settings.failover, view.lines),
         wall_clock_s(),
-        has_ocsp=settings.ocsp.enabled and bool(settings.listen.http),
-        has_database=has_database,
-        database_loss=survival.explain_database_loss(status) if status else "",
+        status.takeover,
+        database_loss=survival.explain_database_loss(status),
+        problems=status.problems,
     )
-    return forecast, (*forecast.iter_drill_results(), *_check_standby_ports(ctx, view))
+    steps = (
+        *forecast.iter_drill_results(),
+        *_check_standby_ports(ctx, view),
+        *_check_sign_in(status),
+    )
+    return forecast, steps
 
 
 def _check_standby_ports(ctx: CLIContext, view: StandbyListView) -> Iterator[DrillCheckResult]:
@@ -225,7 +227,7 @@ def _summarize_primary_loss_drill(
     summary = (
         f"{prefix} {format_duration(takeover_ms / 1000)}{f', but without {lost}' if lost else ''}"
     )
-    if forecast.has_database:
+    if forecast.outlook.needs_database:
         summary += ", if PostgreSQL stays available"
     return f"{summary}; {counts}" if warnings else summary
 

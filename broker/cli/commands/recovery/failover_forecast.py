@@ -1,7 +1,7 @@
-"""Predict whether the mesh would survive the loss of its primary. Does no I/O.
+"""Present the broker's forecast of a takeover as the steps of a drill. Does no I/O.
 
-The forecast needs two inputs. `DrillReport`, from a simulated failover on a copy, shows whether the
-files can be opened. `StandbyListView`, from the running node, shows which standbys are online.
+`DrillReport`, from a simulated failover on a copy, shows whether the files can be opened. The
+running broker says which standbys are ready, and whether the election would let one take over.
 """
 
 from collections.abc import Iterator, Mapping
@@ -11,11 +11,13 @@ import msgspec
 
 from broker.display import root_key, standby_text, survival
 from broker.display.duration import format_age, format_duration, format_duration_exact
-from broker.display.formatting import format_count, format_rfc3339
+from broker.display.formatting import format_rfc3339
 from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView
+from broker.wire.node import TakeoverOutlook
+from broker.wire.problems import HealthProblem, ProblemCode
 
 HINTS_BY_STATE: Mapping[str, str] = MappingProxyType(
     {
@@ -23,6 +25,14 @@ HINTS_BY_STATE: Mapping[str, str] = MappingProxyType(
         "lagging": "certmesh standby sync, on {host}",
         "away": "certmesh up, on {host}",
         "nominated": "certmesh up, on {host}: it fetches the CA key automatically",
+    }
+)
+EXPIRY_CODES = frozenset(
+    {
+        ProblemCode.CA_EXPIRED,
+        ProblemCode.CERTIFICATE_EXPIRED,
+        ProblemCode.MEMBER_EXPIRED,
+        ProblemCode.SERVICE_EXPIRED,
     }
 )
 
@@ -35,18 +45,18 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         report: The result of the simulated failover.
         settings: The successor's `[failover]` settings.
         now: The current wall-clock time.
-        has_ocsp: Whether this node answers OCSP.
-        has_database: Whether a database's lease decides who is the primary, without witnesses.
-        database_loss: Why that database would be lost with the primary, or "".
+        outlook: The broker's forecast.
+        database_loss: Why the ledger's database would be lost with the primary, or "".
+        problems: The broker's list of problems.
     """
 
     view: StandbyListView
     report: DrillReport
     settings: FailoverSettings
     now: UnixSeconds
-    has_ocsp: bool = False
-    has_database: bool = False
+    outlook: TakeoverOutlook
     database_loss: str = ""
+    problems: tuple[HealthProblem, ...] = ()
 
     @property
     def successor_standby(self) -> StandbyListEntry | None:
@@ -84,11 +94,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
                 yield DrillCheckResult(f"{gap.feature} on {standby.host}", "warn", detail, gap.hint)
         yield self._build_takeover_candidate_drill_result()
         yield self._build_takeover_time_result()
-        if self.has_ocsp and self._is_two_node_mesh and self.successor_standby is not None:
-            detail = (
-                "in a two-host mesh, OCSP answers tryLater for valid certificates while either "
-                "host is down"
-            )
+        if self.outlook.pauses_ocsp and self.successor_standby is not None:
+            detail = "after a crash, OCSP answers tryLater until you promote the remaining host"
             hint = "add a third host that is always on"
             yield DrillCheckResult("OCSP", "warn", detail, hint)
         if self.view.root_key is not None:
@@ -186,34 +193,15 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     @property
     def _auto_failover_blocked_reason(self) -> str:
         """The reason why failover would not happen automatically, or "" if it would."""
-        witnesses = self.report.others - len(self.report.standbys)
-        if self.report.host != self.report.primary:
-            witnesses = (
-                self.report.others + 1 - len({self.report.primary, *self.report.standbys} - {""})
-            )
-        if self.settings.mode == "manual":
-            return "failover.mode is manual, so an operator must promote a standby"
-        if self.has_database:
-            return ""
-        if self._is_two_node_mesh and self.settings.lone_pair == "wait":
-            return "failover.lone_pair is wait, so an operator must promote the standby"
-        if (
-            self.settings.mode == "witnessed"
-            and not self._is_two_node_mesh
-            and witnesses < self.settings.witnesses
-        ):
+        if self.outlook.mode == "unwitnessed":
             return (
-                f"failover requires "
-                f"{format_count(self.settings.witnesses, 'witness', 'witnesses')}, "
-                "but the mesh has "
-                f"{max(0, witnesses)}"
+                "too few other hosts are online to confirm a failure, so an operator must "
+                "promote a standby"
             )
+        if self.outlook.mode == "manual":
+            setting = "mode is manual" if self.settings.mode == "manual" else "lone_pair is wait"
+            return f"failover.{setting}, so an operator must promote a standby"
         return ""
-
-    @property
-    def _is_two_node_mesh(self) -> bool:
-        """Whether the rules for two hosts that have no witness apply."""
-        return self.report.others <= 1 and not self.has_database
 
     def _build_takeover_time_result(self) -> DrillCheckResult:
         """Return the drill result that says how long a failover would take at most."""
@@ -222,6 +210,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             return DrillCheckResult("takeover time", "skip", "no standby can take over")
         if takeover_ms is None:
             hint = f"certmesh standby promote, on {successor.host}"
+            if self.outlook.mode == "unwitnessed":
+                hint = "start or add a host; to see which are offline: certmesh host list"
             return DrillCheckResult(
                 "takeover time", "fail", self._auto_failover_blocked_reason, hint
             )
@@ -236,14 +226,14 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             f"{staggers if silent else ''}"
             f" + {standby_text.SUSPECT_TICKS} ticks of {format_duration_exact(settings.tick.ms)}"
         )
-        if self._is_two_node_mesh and settings.lone_pair == "caretaker":
+        if self.outlook.mode == "caretaker":
             hint = (
-                "add a third host, or after a failover run on the new primary: certmesh standby "
-                "promote"
+                "keep a third host online, or after a failover run on the new primary: "
+                "certmesh standby promote"
             )
             pair_detail = (
-                f"{detail}; in a two-host mesh, {successor.host} cannot enroll hosts until it is "
-                "confirmed"
+                f"{detail}; without a third host online, {successor.host} cannot enroll hosts "
+                "until it is confirmed"
             )
             return DrillCheckResult("takeover time", "warn", pair_detail, hint)
         return DrillCheckResult("takeover time", "ok", detail)
@@ -254,8 +244,10 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         if until is None:
             return DrillCheckResult("without any CA", "warn", "no host has a certificate yet")
         if until <= self.now:
-            hint = "to see which one: certmesh host list"
-            return DrillCheckResult("without any CA", "fail", "a certificate has expired", hint)
+            for problem in self.problems:
+                if problem.code in EXPIRY_CODES:
+                    return DrillCheckResult("without any CA", "fail", problem.text, problem.remedy)
+            return DrillCheckResult("without any CA", "skip", "a host's certificate has expired")
         detail = (
             f"all hosts keep working until {format_rfc3339(until)} "
             f"({format_duration(until - self.now)})"
