@@ -8,7 +8,9 @@ values of options that this module chooses.
 import shlex
 from collections.abc import Iterable, Iterator
 
+from broker.authority import shared_names
 from broker.display.duration import format_duration_exact
+from broker.errors import NameNotAllowedError
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow, MemberRow, MeshRow
 from broker.node import duties, service_lifetimes
@@ -51,7 +53,19 @@ def _iter_steps(node: NodeState, mesh: MeshRow, member: MemberRow) -> Iterator[R
         note = "only if it should hold the CA key again"
         if node.ledger.is_shared:
             note += ", and once it is connected to the PostgreSQL database"
-        yield _on_key_holder("standby", "nominate", member.host, note=note)
+        words = ["standby", "nominate", member.host]
+        if _shares_name_with_service(node.ledger, member):
+            words.append("--share")
+            note += "; --share lets its services keep the host's own name"
+        yield _on_key_holder(*words, note=note)
+
+
+def _shares_name_with_service(ledger: Ledger, member: MemberRow) -> bool:
+    try:
+        shared_names.require_none_with_services(ledger, member)
+    except NameNotAllowedError:
+        return True
+    return False
 
 
 def _is_removed_standby(ledger: Ledger, member: MemberRow) -> bool:

@@ -67,7 +67,7 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
         assert "standby nominate atlas" in here[-1]
         assert len(listed) == len(here + there)
         mesh.join("atlas", 9, rejoin=True)
-        mesh.nominate_standby("atlas")
+        mesh.run(6_000)
         assert list_grants("birch") == []
         for line in here:
             run("birch", line)
