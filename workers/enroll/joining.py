@@ -96,6 +96,9 @@ class JoinAttempt:
                 if boottime_ms() < self._deadline_ms:
                     self._emit_once({"kind": "retrying", "detail": error.detail})
                 if self._pause(max(logic.RETRY_MS, error.retry_after_ms)):
+                    if isinstance(error, errors.PeerUnreachableError):
+                        # The local clock may be wrong, so it only explains a failure.
+                        logic.check_clock_skew_and_invite_expiry(target, wall_clock_s(), None)
                     raise
 
     def _pause(self, duration_ms: int) -> bool:
@@ -114,7 +117,7 @@ class JoinAttempt:
         failures: list[errors.MeshError] = []
         for candidate in target.list_candidates():
             try:
-                return self._join_through(_connect_to_ca(candidate), request)
+                return self._join_through(find_ca_with_pinned_root(candidate), request)
             except errors.PinMismatchError as error:  # another mesh may have the address now
                 failures.append(error)
             except errors.MeshError as error:
@@ -298,15 +301,6 @@ class JoinAttempt:
 def get_short_host_name() -> str:
     """Return the first label of this machine's hostname, in lowercase."""
     return socket.gethostname().lower().partition(".")[0]
-
-
-def _connect_to_ca(target: logic.JoinTarget) -> CAClient:
-    """Connect to the CA. If it is unreachable and the invite has expired, report the expiry."""
-    try:
-        return find_ca_with_pinned_root(target)
-    except errors.PeerUnreachableError:
-        logic.check_clock_skew_and_invite_expiry(target, wall_clock_s(), None)
-        raise
 
 
 def _validate_host_name(host: str) -> str:

@@ -668,3 +668,20 @@ def test_single_use_invite_waits_for_the_clock(join_runner, fake_primary, ca, mo
         join_runner.on_wait = set_clock
         assert join_runner.run(invite=invite(fake_primary, ca), wait_s=600) == Exit.OK
     assert [line["kind"] for line in join_runner.lines] == ["fingerprint", "retrying", "joined"]
+
+
+def test_fast_clock_does_not_expire_an_invite_while_the_network_is_down(
+    join_runner, fake_primary, ca, monkeypatch
+):
+    def fail(_target):
+        raise PeerUnreachableError("the network is unreachable")
+
+    def finish_booting() -> bool:
+        patch.undo()
+        return False
+
+    with monkeypatch.context() as patch:
+        patch.setattr("workers.enroll.joining.wall_clock_s", lambda: wall_clock_s() + 400 * 86_400)
+        patch.setattr("workers.enroll.joining.find_ca_with_pinned_root", fail)
+        join_runner.on_wait = finish_booting
+        assert join_runner.run(invite=invite(fake_primary, ca), wait_s=600) == Exit.OK
