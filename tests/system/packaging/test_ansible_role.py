@@ -21,6 +21,9 @@ case $host.$2 in
     new.hook | new.cert | new.config) for last; do :; done; echo "$last" >>commands ;;
     *.ssh) echo "$@" >>ssh ;;
     revoked.status) echo '{"node": {"put_out": "it was stolen"}}'; exit 3 ;;
+    clone.status | renamed.status) echo '{"node": {"host": "web"}}'; exit ;;
+    clone.config) echo '{"settings": {"node.name": {"value": "web"}}}'; exit ;;
+    renamed.config) echo '{"settings": {"node.name": {"value": "renamed"}}}'; exit ;;
 esac
 echo '{"changed": false}'
 """
@@ -71,6 +74,12 @@ def test_new_host_joins_with_a_reusable_invite_and_a_revoked_one_fails(tmp_path:
     assert "it was stolen" in failures["revoked"]
     assert (tmp_path / "joined").read_text() == "cm1:shared\n"
     assert (tmp_path / "commands").read_text().splitlines() == [SCRIPT] * 3
+
+
+def test_cloned_disk_fails_but_a_renamed_host_does_not(tmp_path: Path) -> None:
+    failures = play(tmp_path, {"clone": {}, "renamed": {}})
+    assert [*failures] == ["clone"], failures
+    assert "join --again" in failures["clone"]
 
 
 def test_invite_is_requested_again_while_the_primary_restarts(tmp_path: Path) -> None:

@@ -30,6 +30,27 @@
         - certmesh_own.rc | default(0) == certmesh_attention
         - (certmesh_own.stdout | from_json).node.put_out | default('') | length > 0
 
+    - name: Check that a node with another name belongs to this host
+      vars:
+        certmesh_own_name: "{{ (certmesh_own.stdout | from_json).node.host | default(certmesh_node_name) }}"
+      when:
+        - certmesh_own.rc | default(none) in [0, certmesh_attention]
+        - certmesh_node_name not in [certmesh_own_name, certmesh_own_name.split('.')[0]]
+      block:
+        - name: Read the name that it joined with, which `host rename` does not change
+          ansible.builtin.command:
+            argv: "{{ certmesh_cli + ['config', 'show', 'node'] }}"
+          register: certmesh_config
+          changed_when: false
+
+        - name: Report that the host has another host's key
+          ansible.builtin.fail:
+            msg: >-
+              This host is {{ certmesh_node_name }}, but its node is {{ certmesh_own_name }}, as on a disk that was cloned after joining.
+              To discard that key, run `certmesh join --again --node-name {{ certmesh_node_name }} INVITE` on the host.
+              If this machine is {{ certmesh_own_name }}, set certmesh_node_name to that name.
+          when: (certmesh_config.stdout | from_json).settings['node.name'].value != certmesh_node_name
+
     - name: Find the primary
       ansible.builtin.include_tasks: primary.yml
       when: certmesh_ca_hosts | length > 0
