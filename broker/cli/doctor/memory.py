@@ -37,7 +37,6 @@ def check_heap_sharing(node: DoctorContext) -> Iterator[Finding]:
         yield Finding(NAME, "warn", detail, node.format_command("restart"))
     elif sharing is HeapSharing.OUTDATED:
         detail = "memory sharing is off for programs restarted after Python or a library changed"
-        hint = f"{node.format_command('down')} && {node.format_command('up')}"
-        yield Finding(NAME, "skip", detail, hint)
+        yield Finding(NAME, "skip", detail, node.format_command("restart"))
     else:
         yield Finding(NAME, *_DESCRIPTIONS[sharing])

@@ -19,11 +19,10 @@ from broker.cli.node.home import PRIVATE_UMASK
 from broker.cli.node.supervisord_conf import list_groups_started_by_watchdog
 from broker.clock import boottime_ms
 from broker.errors import InternalError
-from broker.runtime import heap_sharing, restart_note, xmlrpc
+from broker.runtime import heap_sharing, xmlrpc
 from broker.runtime.paths import Paths
 from broker.runtime.process_handle import ProcessHandle
 from broker.runtime.restart_backoff import ProcessStartHistory
-from broker.settings.users import BROKER
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, get_service_name_for_process_group, is_dormant
 
 RPC_TIMEOUT_S = 5.0
@@ -141,12 +140,8 @@ class Supervisor:
         """
         ProcessStartHistory(self._paths.home).reset_backoff(program.name)
         if process := ProcessHandle.find(program.pid):
-            with self._keep_role(program.group):
-                self._call_xmlrpc("supervisor.signalProcess", program.qualified_name, "TERM")
-                process.wait_for_exit(EXIT_TIMEOUT_MS)
-
-    def _keep_role(self, group: str) -> contextlib.AbstractContextManager[None]:
-        return restart_note.posted(self._paths) if group == BROKER else contextlib.nullcontext()
+            self._call_xmlrpc("supervisor.signalProcess", program.qualified_name, "TERM")
+            process.wait_for_exit(EXIT_TIMEOUT_MS)
 
     def apply_config_changes(self) -> tuple[str, ...]:
         """Apply changes in supervisord.conf and return the groups that changed.
@@ -169,8 +164,7 @@ class Supervisor:
         excluded = (*excluded, *list_groups_started_by_watchdog(self._paths))
         added = [name for name in added if name not in excluded]
         for name in (*changed, *removed):
-            with self._keep_role(name):
-                self._call_xmlrpc("supervisor.stopProcessGroup", name, timeout_s=STOP_TIMEOUT_S)
+            self._call_xmlrpc("supervisor.stopProcessGroup", name, timeout_s=STOP_TIMEOUT_S)
             self._call_xmlrpc("supervisor.removeProcessGroup", name)
         for name in (*changed, *added):
             self._call_xmlrpc("supervisor.addProcessGroup", name)

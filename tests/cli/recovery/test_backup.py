@@ -406,7 +406,7 @@ def test_node_is_started_again_after_ca_destroy_is_rejected(
         done.append("stopped")
         return True
 
-    monkeypatch.setattr(destroy, "stop_node", record_stop)
+    monkeypatch.setattr(destroy, "stop_for_restart", record_stop)
     monkeypatch.setattr(destroy, "start_node", lambda _session: done.append("started"))
     result = certmesh("ca", "destroy", "--mesh", "home", "--yes", "--json")
     assert result.body["code"] == "not_primary"

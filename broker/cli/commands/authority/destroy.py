@@ -6,7 +6,7 @@ import os
 import click
 import msgspec
 
-from broker.cli.commands.node.up import start_node, stop_node
+from broker.cli.commands.node.up import start_node, stop_for_restart
 from broker.cli.context import CLIContext
 from broker.cli.node import subprocesses
 from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own_membership
@@ -40,7 +40,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     mesh = confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
     question = f"Destroy the CA of {mesh}? Its certificates can never be renewed again"
     ctx.confirm(question)
-    was_running = stop_node(ctx)
+    was_running = stop_for_restart(ctx)
     try:
         result = _run_destroy_subprocess(ctx, DestroyParams(mesh, ctx.operator or "operator"))
     except (ConflictError, NotPrimaryError):

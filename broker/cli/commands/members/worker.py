@@ -50,7 +50,7 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     if not listen:
         ctx.screen.print_note(
             "this host does not listen for remote workers: set workers under [listen] (for "
-            "example 0.0.0.0:7645), then run certmesh down, then certmesh up"
+            "example 0.0.0.0:7645), then run certmesh restart"
         )
     if view.host == api.call(GetNode()).host:
         ctx.screen.print_note(

@@ -13,6 +13,7 @@ from broker.clock import boottime_ms
 from broker.display.duration import format_duration
 from broker.errors import ConflictError, NotFoundError
 from broker.runtime.exit_codes import Exit
+from broker.runtime.heap_sharing import HeapSharing
 from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
 from broker.settings.loading import load_layers
 from broker.wire.problems import ProblemCode
@@ -51,7 +52,11 @@ def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
         )
         plan = replace(reload.plan_reload(ctx, supervisor), stale=tuple(running))
         reload.apply_reload(ctx, supervisor, plan)
+        # supervisord notices that Python or a library has changed only when it starts a program.
+        needs_stop = not names and supervisor.fetch_heap_sharing() is HeapSharing.OUTDATED
     else:
+        needs_stop = True
+    if needs_stop:
         stop_for_restart(ctx)
         start_node(ctx)
     wait_until_ready(ctx)
