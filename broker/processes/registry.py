@@ -30,7 +30,7 @@ def register_worker(
         raise errors.UnsupportedVersionError(
             f"{request.instance} uses wire version {request.wire}, but this broker uses "
             f"{WIRE_VERSION}",
-            hint="restart the node after an upgrade: certmesh down; certmesh up",
+            hint="restart the node after an upgrade: certmesh restart",
         )
     for earlier in processes.workers.register(caller.identity, request, caller.now_ms, caller.key):
         publish_work_available(processes, batch, processes.leases.pop_leases_held_by(earlier))

@@ -15,7 +15,14 @@ from broker.wire.problems import HealthProblem, ProblemCode
 from tests.cli.stopped_node import create_stopped_node
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
-from tests.support.cli.sample_views import DAY_S, member, sample_primary_entry, standby, status
+from tests.support.cli.sample_views import (
+    DAY_S,
+    member,
+    sample_primary_entry,
+    sample_standby_list,
+    standby,
+    status,
+)
 
 
 @pytest.fixture
@@ -64,3 +71,11 @@ def test_needs_renewal_follows_the_plan_for_that_certificate_only(certmesh, brok
         view = CertificateView("atlas", True, serial, 0, 2, 1, "unknown", "", (), "", {})
         broker.answer("GET", "/v1/certificate", view)
         assert certmesh("cert", "needs-renewal", "--json").body["state"] == state
+
+
+def test_standby_list_shows_one_problem_for_one_cause(certmesh, broker):
+    view = sample_standby_list(sample_primary_entry(), standby("nas", "away"), powers="isolated")
+    problem = HealthProblem(ProblemCode.PRIMARY_RESTRICTED, "nas is offline, so atlas is isolated")
+    broker.answer("GET", "/v1/standbys", view)
+    broker.answer("GET", "/v1/status?limit=1", status(scope="mesh", problems=(problem,)))
+    assert certmesh("standby", "list", "--json").body["attention"] == [problem.text]

@@ -16,7 +16,7 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import boottime_ms, wall_clock_s
-from broker.display import standby_text
+from broker.display import health, standby_text
 from broker.display.duration import Duration
 from broker.errors import ConflictError, MeshError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
@@ -33,7 +33,7 @@ from broker.wire.failover import (
     StepDown,
     TriggerRosterSync,
 )
-from broker.wire.node import GetNode, NodeView
+from broker.wire.node import GetNode, NodeView, StatusView
 from broker.wire.problems import Problem, ProblemCode, list_texts
 
 ROLE_CHANGE_TIMEOUT_MS = 20_000
@@ -41,6 +41,15 @@ ROLE_CHANGE_TIMEOUT_MS = 20_000
 PROMOTE_WAIT = Duration(60_000)
 """Replacing an unresponsive primary takes a few ticks; a handover takes seconds."""
 STEP_DOWN_WAIT = Duration(15_000)
+
+ROLE_CODES = frozenset(
+    {
+        ProblemCode.PRIMARY_RESTRICTED,
+        ProblemCode.PRIMARY_SILENT,
+        ProblemCode.STANDBY_INCOMPLETE,
+        ProblemCode.STANDBY_NOT_READY,
+    }
+)
 
 
 @click.group(cls=CommandGroup)
@@ -58,6 +67,8 @@ def list_(ctx: CLIContext) -> int:
     problems = list(
         standby_text.collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm)
     )
+    if reported := _fetch_role_problems(ctx):
+        problems = [*reported, *(p for p in problems if p.code not in ROLE_CODES)]
     if view.reviews:
         phrase = "item needs" if view.reviews == 1 else "items need"
         text = f"{view.reviews} {phrase} review: {ctx.format_command('review list')}"
@@ -69,6 +80,20 @@ def list_(ctx: CLIContext) -> int:
     else:
         _print_standbys(ctx, view, warnings)
     return Exit.ATTENTION if warnings else Exit.OK
+
+
+def _fetch_role_problems(ctx: CLIContext) -> list[Problem]:
+    """Return the broker's problems with the key holders, which combine those of one cause."""
+    try:
+        status = ctx.create_api_client().get("/v1/status?limit=1", StatusView)
+    except MeshError:
+        return []
+    found = health.collect_health_problems(
+        status, ctx.settings.failover.tick.ms, ctx.format_command
+    )
+    return [
+        Problem(p.code, p.text, p.subject) for p in found if p.code in ROLE_CODES and not p.node
+    ]
 
 
 def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str]) -> None:
