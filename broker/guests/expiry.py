@@ -8,10 +8,12 @@ by a tenth of its lifetime.
 import msgspec
 
 from broker.ledger import inventory
+from broker.node import absence
 from broker.node.state import NodeState
 from broker.policy import renewal_schedule
 from broker.renewal.deployed_certificates import list_certificates_in_use, was_removed_from_host
 from broker.units import UnixSeconds
+from broker.wire.deployments import DEPLOYMENTS_MAX
 from broker.wire.inventory import HolderKind
 
 SCAN_LIMIT = 256
@@ -42,7 +44,7 @@ def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest
         late_at = renewal_schedule.compute_guest_overdue_time(
             row.not_before, row.not_after, by_hand=row.method == "manual"
         )
-        if now >= late_at and row.holder_id not in overdue:
+        if now >= late_at and row.holder_id not in overdue and is_needed(node, row, now):
             step = 1 + sum(
                 row.not_after - now <= threshold_s for threshold_s in REMINDER_THRESHOLDS_S
             )
@@ -53,13 +55,22 @@ def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest
     return tuple(overdue.values())
 
 
+def is_needed(node: NodeState, row: inventory.InventoryRow, now: UnixSeconds) -> bool:
+    """Return False for a service that was removed, or whose host is off and renews it later."""
+    service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
+    if service is None:
+        return True
+    reported = node.deployments.get(service.owner)
+    is_complete = reported is not None and len(reported.reports) < DEPLOYMENTS_MAX
+    if is_complete and was_removed_from_host(node, service):
+        return False
+    return not absence.can_renew_later(node, service.owner, now)
+
+
 def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) -> str:
     service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
     owner = node.ledger.member(service.owner) if service is not None else None
     if service is not None and owner is not None:
-        if was_removed_from_host(node, service):
-            command = f"certmesh cert revoke {service.service}@{owner.host}"
-            return f"it was removed from {owner.host}; run {command}"
         if node.deployments.get(owner.member_id) is not None:
             return f"certmesh cert renew {service.service}, on {owner.host}"
         return f"certmesh cert show {service.service}@{owner.host}"

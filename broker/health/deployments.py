@@ -22,7 +22,7 @@ from broker.core.handler import handler
 from broker.display.duration import format_age, format_duration_floor
 from broker.errors import NotFoundError
 from broker.health import hosts, removal
-from broker.node import duties, presence
+from broker.node import absence, duties, presence
 from broker.node.deployments import find_objections, list_watched_members
 from broker.node.state import NodeState
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
@@ -126,7 +126,7 @@ def _iter_unobserved(roster: RosterState, now: UnixSeconds) -> Iterator[deployme
     if node.role != "primary":
         return
     builder = MemberSummaryBuilder(roster, now)
-    for row, _ in hosts.iter_missed(node, now):
+    for row in hosts.iter_missed(node, now):
         record = roster.ledger.certificate(row.current_serial)
         member = builder.build_member_list_entry(row, record[1] if record else None)
         yield from (e for e in list_of_member(node, member, now) if e.state == "unknown")
@@ -206,7 +206,8 @@ def _apply_objections(
     is_granted = (member_id, entry.name) not in objections.ungranted
     subject = f"service {entry.name} on {host}"
     if entry.state == "expired":
-        return entry
+        is_excused = is_granted and not entry.step and absence.can_renew_later(node, member_id, now)
+        return replace(entry, state="unknown", problem="", hint="") if is_excused else entry
     is_own = node.membership is not None and member_id == node.membership.member_id
     if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
         return replace(

@@ -30,10 +30,15 @@ class Notice(NamedTuple):
 
 
 class Finding(HealthProblem, frozen=True):
-    """`is_delegated` leaves the alert to the host, which has the same targets or is off."""
+    """A problem with its alerts.
+
+    `is_delegated` leaves the alert to another one, or to the host, which has the same targets or
+    is off. `effects` are the problems that this one stands for in the list.
+    """
 
     notices: tuple[Notice, ...] = ()
     is_delegated: bool = False
+    effects: tuple["Finding", ...] = ()
 
 
 def attach(problem: Problem, notices: Iterable[Notice]) -> Finding:

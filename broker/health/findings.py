@@ -18,6 +18,8 @@ from broker.errors import StorageError
 from broker.failover import post_restore
 from broker.failover.clone_detection import find_cloned_key_holders, iter_cloned_key_holder_warnings
 from broker.health import (
+    catch_up,
+    causes,
     certificates,
     deployments,
     devices,
@@ -106,7 +108,8 @@ def collect(
         warnings.extend(_collect_outage_tolerance(outage, warnings))
     known = {(problem.code, problem.subject) for problem in warnings}
     of_roles = roles.iter_problems(health, at)
-    return [*warnings, *(p for p in of_roles if (p.code, p.subject) not in known)]
+    warnings.extend(p for p in of_roles if (p.code, p.subject) not in known)
+    return causes.combine(health, list(catch_up.delay_alerts(health, warnings, at)), at)
 
 
 def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
@@ -244,19 +247,7 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
     if election is None:
         return
     if election.phase is Phase.SUSPECTING:
-        silent_s = election.silent_ms(at.now_ms) // 1000
-        leader = election.leader.host if election.leader else "the primary"
-        blocked = f"; failover is blocked: {election.withheld}" if election.withheld else ""
-        hint = _format_address_hint(health)
-        if (
-            get_state_code(election.explain_unready_standby(node.get_election_inputs()))
-            == "lagging"
-        ):
-            hint += "; if it is gone, give up its last changes: certmesh standby promote --force"
-        yield Problem(
-            ProblemCode.PRIMARY_SILENT,
-            f"{leader} has been offline for {silent_s} s{blocked}; {hint}",
-        )
+        yield _describe_silent_primary(health, at)
     else:
         yield from _iter_unreachable_primary(health, at)
     row = node.rollover()
@@ -294,6 +285,26 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
         )
     if node.role == "primary":
         yield from iter_review_warnings(health.ledger)
+
+
+def _describe_silent_primary(health: HealthState, at: Moment) -> Finding:
+    """Say why this standby has not taken over, and name the command if one would make it."""
+    node, election = health.node, health.node.election
+    assert election is not None
+    leader = election.leader.host if election.leader else "the primary"
+    text = f"{leader} has been offline for {election.silent_ms(at.now_ms) // 1000} s"
+    if election.withheld:
+        text += f"; failover is blocked: {election.withheld}"
+    unready = election.explain_unready_standby(node.get_election_inputs())
+    needs_lease = health.ledger.is_shared and health.settings.failover.mode != "manual"
+    hint, remedy = _format_address_hint(health), ""
+    if get_state_code(unready) == "lagging":
+        remedy = f"{causes.PROMOTE} --force"
+        hint += f"; if it is gone, give up its last changes: {remedy}"
+    elif election.withheld and not unready and not needs_lease:
+        remedy = causes.PROMOTE
+        hint += f"; if it is really down: {remedy}"
+    return Finding(ProblemCode.PRIMARY_SILENT, f"{text}; {hint}", remedy=remedy)
 
 
 def _iter_unreachable_primary(health: HealthState, at: Moment) -> Iterator[Problem]:

@@ -109,9 +109,9 @@ def _read_settings(health: HealthState, at: Moment) -> Settings:
 def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
     """On the primary, yield one problem for each host that is missed or reports a fault."""
     node = health.node
-    for row, missed in iter_missed(node, now):
+    for row in iter_missed(node, now):
         hint = format_offline_hint(row.host)
-        text = f"{row.host} is offline and may no longer serve {abbreviate_list(missed)}: {hint}"
+        text = f"{describe_absence(node, row.member_id, row.host)}: {hint}"
         yield Finding(Code.MEMBER_OFFLINE, text, row.host)
     faulty = (key for key, row in node.deployments.items() if row.host and row.host.problems)
     for member_id in islice(faulty, HOSTS_MAX):
@@ -131,15 +131,15 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         )
 
 
-def iter_missed(node: NodeState, now: UnixSeconds) -> Iterator[tuple[MemberRow, list[str]]]:
-    """Yield each offline host that clients rely on, with the names of its duties."""
+def iter_missed(node: NodeState, now: UnixSeconds) -> Iterator[MemberRow]:
+    """Yield each offline host that clients rely on."""
     timeout_s, count = presence.compute_possibly_online_timeout_s(node), 0
     beatless = (node.deployments.ids() | duties.read_journal(node).keys()) - node.presence.ids()
     for member_id in sorted((*node.presence.list_silent(now, timeout_s), *beatless)):
         names = _name_duties(duties.get(node, member_id))
         row = node.ledger.member(member_id) if names else None
         if row and row.state == "active" and presence.is_offline(node, row, now):
-            yield row, names
+            yield row
             if (count := count + 1) == HOSTS_MAX:
                 return
 
@@ -159,6 +159,12 @@ def excuse_if_often_off(node: NodeState, problem: Problem, now: UnixSeconds) -> 
         is_off = presence.is_offline(node, row, now)
         return Finding(problem.code, problem.text, problem.subject, is_delegated=is_off)
     return problem
+
+
+def describe_absence(node: NodeState, member_id: str, host: str) -> str:
+    missed = _name_duties(duties.get(node, member_id))
+    effect = f" and may no longer serve {abbreviate_list(missed)}" if missed else ""
+    return f"{host} is offline{effect}"
 
 
 def format_offline_hint(host: str) -> str:

@@ -2,7 +2,8 @@
 
 A member stops working when its CRL or any certificate that it deploys expires. The expiry of host
 certificates comes from a ledger index. Those of services, of SSH and of the rare CRL that expires
-earlier are known from heartbeats.
+earlier are known from heartbeats. A host that is off, is not missed and can renew later does not
+count.
 """
 
 from collections.abc import Iterator
@@ -13,8 +14,9 @@ from msgspec.structs import replace
 from broker.authority.policy import get_issuing_ca_constraints
 from broker.errors import MeshError
 from broker.health.state import HealthState
-from broker.ledger.rows import MeshRow
-from broker.node import service_lifetimes
+from broker.ledger.roster_queries import NEVER
+from broker.ledger.rows import CertificateRow, MemberRow, MeshRow
+from broker.node import absence, service_lifetimes
 from broker.node.deployed_expiries import DeployedExpiry, find_first_of_active_member
 from broker.policy.ca_outage_budget import assess_outage_tolerance, suggest_fix_for_service
 from broker.roster.member_views import MemberSummaryBuilder
@@ -24,11 +26,25 @@ from broker.wire.policy import Policy
 
 CRL_CANDIDATES_MAX = 64
 """Maximum number of members examined for an early CRL expiry. Some may have left the mesh."""
+SKIPPED_MAX = 256
+"""Limit on the switched-off hosts that are passed over. Any further one counts."""
+
+
+def _find_first_counted(
+    health: HealthState, now: UnixSeconds
+) -> tuple[MemberRow, CertificateRow | None] | None:
+    """Return the member whose certificate expires first, among those that count."""
+    first = health.ledger.find_member_with_earliest_expiry()
+    if first is None or not absence.can_renew_later(health.node, first[0].member_id, now):
+        return first
+    rows = health.ledger.list_members_expiring_before(NEVER, SKIPPED_MAX + 1)
+    counted = (r for r in rows if not absence.can_renew_later(health.node, r[0].member_id, now))
+    return next(counted, rows[-1])
 
 
 def _find_first_expiring_member(health: HealthState, now: UnixSeconds) -> MemberListEntry | None:
     """Return the active member that would stop working first, or None if none has a certificate."""
-    row_and_certificate = health.ledger.find_member_with_earliest_expiry()
+    row_and_certificate = _find_first_counted(health, now)
     weakest = (
         MemberSummaryBuilder(health.roster, now).build_member_list_entry(*row_and_certificate)
         if row_and_certificate is not None
@@ -55,7 +71,7 @@ def build_outage_tolerance_view(
         ca_not_after=_get_issuing_ca_expiry(health) if below_budget else None,
         timer_s=health.node.presence.get_longest_timer_interval_s(),
     )
-    return _include_deployments(health, mesh.policy, of_hosts, limit)
+    return _include_deployments(health, mesh.policy, of_hosts, now)
 
 
 def get_own_survival_time(health: HealthState, own: MemberListEntry | None) -> UnixSeconds | None:
@@ -70,7 +86,7 @@ def get_own_survival_time(health: HealthState, own: MemberListEntry | None) -> U
 
 
 def _include_deployments(
-    health: HealthState, policy: Policy, view: OutageToleranceView, limit: UnixSeconds
+    health: HealthState, policy: Policy, view: OutageToleranceView, now: UnixSeconds
 ) -> OutageToleranceView:
     """Shorten the tolerance if a service or SSH certificate expires before any member does."""
     node, ledger = health.node, health.ledger
@@ -79,9 +95,11 @@ def _include_deployments(
     serials, own = node.presence.get_ssh_serials(), node.own_certificate.ssh
     serials[node.membership.member_id] = own.serial if own else ""
     earlier = health.expiries.list_before(view.survives_until, ledger, node.deployments, serials)
+    earlier = [one for one in earlier if not absence.can_renew_later(node, one.member_id, now)]
     if (found := find_first_of_active_member(ledger, earlier)) is None:
         return view
     first, host = found
+    limit = now + policy.outage_budget_s
     met = first.not_after >= limit
     short = {expiry.member_id for expiry in earlier if expiry.not_after < limit}
     is_policy_short = view.planned_s < view.budget_s
@@ -114,7 +132,9 @@ def _estimate_members_expiring_before(
     is used.
     """
     by_crl = sum(1 for _ in _iter_members_with_expiring_crl(health, now, limit))
-    return max(health.ledger.count_members_expiring_before(limit), by_crl)
+    rows = health.ledger.list_members_expiring_before(limit, SKIPPED_MAX)
+    absent = sum(absence.can_renew_later(health.node, row.member_id, now) for row, _ in rows)
+    return max(health.ledger.count_members_expiring_before(limit) - absent, by_crl)
 
 
 def _iter_members_with_expiring_crl(
@@ -125,6 +145,8 @@ def _iter_members_with_expiring_crl(
     for member_id in islice(
         health.node.presence.iter_members_with_expiring_crl(before), CRL_CANDIDATES_MAX
     ):
+        if absence.can_renew_later(health.node, member_id, now):
+            continue
         row = ledger.member(member_id)
         if row is not None and row.state == "active" and row.host != health.node.host:
             certificate = ledger.certificate(row.current_serial)

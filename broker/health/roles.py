@@ -9,6 +9,7 @@ from broker.display import standby_text
 from broker.display.health import list_role_problems
 from broker.errors import ErrorCode, StorageError
 from broker.failover import reachability
+from broker.health import hosts
 from broker.health.finding import Finding, Notice, attach
 from broker.health.state import HealthState
 from broker.replication.standbys import describe_standbys
@@ -82,10 +83,16 @@ def _alert_redundancy(
         "redundancy.lost",
         "redundancy",
         health.node.host,
-        "; ".join(f"{s.host} is {standby_text.format_standby_state(s)}" for s in standbys),
+        "; ".join(_describe_unready(health, standby) for standby in standbys),
         delay_ms=wait_ms + health.settings.health.grace.ms,
         is_implied=is_implied,
     )
+
+
+def _describe_unready(health: HealthState, standby: StandbyListEntry) -> str:
+    if standby.state == "away":
+        return hosts.describe_absence(health.node, standby.member_id, standby.host)
+    return f"{standby.host} is {standby_text.format_standby_state(standby)}"
 
 
 def find_ready_standby(health: HealthState, at: Moment) -> str:

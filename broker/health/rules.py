@@ -178,7 +178,7 @@ RULES: Mapping[str, Rule] = {
         "warning", "local", After(), "certmesh config share, on {subject}"
     ),
     Code.OCSP_ISOLATED: Rule(
-        "error", "mesh", After(group="ocsp", per_subject=False), "certmesh standby list"
+        "error", "mesh", After(group="ocsp", per_subject=False), "certmesh standby promote"
     ),
     Code.OCSP_RECOVERING: Rule(
         "error", "mesh", After(group="ocsp", per_subject=False), "certmesh host list"

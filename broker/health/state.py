@@ -28,6 +28,7 @@ class HealthState(Subsystem):
         found: This node's own findings at `found_at`, when its role was `found_as`.
         saved_settings: The settings file as of `saved_stamp`, which was read at `saved_ms`.
         page_after: The last host that `findings.collect_next_page` has judged.
+        apart_ms: When each host with a due service was last out of contact with this key holder.
         own_inputs: What a member knew about itself at its last periodic assessment.
     """
 
@@ -54,3 +55,4 @@ class HealthState(Subsystem):
     is_saved_valid: bool = True
     page_after: str = ""
     own_inputs: object = None
+    apart_ms: dict[str, int] = msgspec.field(default_factory=dict)

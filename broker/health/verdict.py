@@ -35,7 +35,8 @@ class Verdict(NamedTuple):
 
     `sources` are the other key holders whose findings are included. `notices` are the alerts that
     have events of their own, and `delegated` the codes and subjects that need none from here.
-    `omitted_notices` are those of some hosts that a full list has no room for.
+    `omitted_notices` are those of some hosts that a full list has no room for. `effects` are
+    the problems that a listed one stands for.
     """
 
     problems: tuple[HealthProblem, ...]
@@ -46,6 +47,7 @@ class Verdict(NamedTuple):
     notices: tuple[Notice, ...] = ()
     delegated: frozenset[tuple[str, str]] = frozenset()
     omitted_notices: tuple[Notice, ...] = ()
+    effects: tuple[HealthProblem, ...] = ()
 
 
 def assess(health: HealthState, at: Moment) -> Verdict:
@@ -77,6 +79,7 @@ def assess(health: HealthState, at: Moment) -> Verdict:
         )
     scope: HealthScope = "mesh" if knows_mesh else "node"
     detailed = [problem for problem in found if isinstance(problem, Finding)]
+    effects = [effect for problem in detailed for effect in problem.effects]
     return Verdict(
         _sort(problems),
         scope,
@@ -84,7 +87,8 @@ def assess(health: HealthState, at: Moment) -> Verdict:
         outage,
         deployments,
         list_notices(found),
-        frozenset((p.code, p.subject) for p in detailed if p.is_delegated),
+        frozenset((p.code, p.subject) for p in (*detailed, *effects) if p.is_delegated),
+        effects=tuple(replace(p, severity=get_rule(p.code).severity) for p in effects),
     )
 
 

@@ -31,7 +31,8 @@ TAKEOVER_GRACES = 4
 def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at: Moment) -> None:
     """Make the stored alerts match the verdict. A problem must also stay away for a while."""
     node, cursor = notifications.node, notifications.cursor
-    problems, grace_ms = verdict.problems, notifications.settings.health.grace.ms
+    problems = (*verdict.problems, *verdict.effects)
+    grace_ms = notifications.settings.health.grace.ms
     if not outbox.is_event_enabled(notifications, RAISED):
         return
     if at.now_ms - cursor.awake_ms < notifications.settings.failover.grace.ms:

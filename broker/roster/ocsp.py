@@ -16,7 +16,6 @@ from broker.authority.state import AuthorityState
 from broker.core.batch import Batch
 from broker.core.caller import Caller, Moment
 from broker.core.handler import handler
-from broker.election.phases import Phase
 from broker.pki import ocsp
 from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.issuer import Issuer
@@ -41,6 +40,7 @@ def get_ocsp_response(
     issuers = trust.list_trusted_issuing_certs(authority)
     if not any(ocsp.is_about_issuer(request, issuing) for issuing in issuers):
         return OCSPReply(refusal="unknown-issuer")
+    roster.is_ocsp_used = True
     issuer = _find_unlocked_issuer(authority, request)
     revoked_at = _find_revocation_time(authority, request.serial, caller.now)
     refusal = find_doubt(roster, caller) if revoked_at is None else ""
@@ -51,9 +51,12 @@ def get_ocsp_response(
 
 
 def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]:
-    """Warn while OCSP rejects valid certificates for a reason that an operator must end."""
-    settings, election = roster.settings, roster.node.election
-    if not (settings.ocsp.enabled and settings.listen.http) or election is None:
+    """Warn while OCSP rejects valid certificates for a reason that an operator must end.
+
+    The trust page turns the responder on, so the settings do not show that anybody uses it.
+    """
+    settings = roster.settings
+    if not (settings.ocsp.enabled and settings.listen.http and roster.is_ocsp_used):
         return
     if silent := list_members_silent_since_restore(roster):
         yield Problem(
@@ -63,11 +66,10 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
             silent[0],
         )
     elif not roster.ledger.is_shared and find_doubt(roster, caller) == "isolated":
-        command = "standby promote" if election.phase is Phase.CARETAKING else "host revoke HOST"
         yield Problem(
             ProblemCode.OCSP_ISOLATED,
             "OCSP answers tryLater for valid certificates, because another key holder may be the "
-            f"primary too; start that host, or if it is gone: certmesh {command}",
+            "primary too; start that host, or if it is really down: certmesh standby promote",
         )
 
 

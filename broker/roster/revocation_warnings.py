@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from broker.authority import crl
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.core.caller import Moment
-from broker.node import duties
+from broker.node import absence, duties
 from broker.node.presence import (
     get_last_seen_time,
     is_offline,
@@ -53,6 +53,8 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
         if outdated and (term := _find_term_after_last_report(node, member_id, caller)):
             later = (position if position[0] > term else (0, 0) for position in due)
             outdated = list(_iter_outdated(roster, caller, member_id, host, *later))
+        if outdated and absence.is_off_without_duties(node, member_id, caller.now):
+            outdated = []  # it serves nobody, and catches up when it starts
         if host in consoles:
             outdated.append("admin API")
         if verifiers := "servers" if member_id in silent else " and ".join(outdated):

@@ -33,6 +33,7 @@ class RosterState(Subsystem):
         revoked_names: All revocations so far, read only while a dashboard session is in use.
         sessions: What the console last reported, which counts until `sessions_until_ms`.
         announced_people: Who had a session when that last caused a heartbeat.
+        is_ocsp_used: Whether a client has asked about this CA since the broker started.
     """
 
     core: CoreState
@@ -55,3 +56,4 @@ class RosterState(Subsystem):
     sessions: tuple[DashboardSession, ...] = ()
     sessions_until_ms: int = 0
     announced_people: tuple[str, ...] = ()
+    is_ocsp_used: bool = False

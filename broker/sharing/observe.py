@@ -196,13 +196,11 @@ def _get_crl_host(sharing: SharingState) -> str:
 
 
 def _check_ca_name(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+    """Report a name that omits this node. One that is not in DNS leads to no primary either."""
     name = _get_ca_name(sharing, feature) if sharing.addresses else ""
-    if name not in sharing.addresses or _leads_to(sharing, name, sharing.node.addresses):
+    if not sharing.addresses.get(name) or _leads_to(sharing, name, sharing.node.addresses):
         return None
-    hint = _format_record_hint(sharing, name)
-    if sharing.addresses[name]:
-        return f"{name} does not resolve to it", hint
-    return f"{name} is not in DNS", f"{hint}, or to /etc/hosts on it and on every client"
+    return f"{name} does not resolve to it", _format_record_hint(sharing, name)
 
 
 def _check_crl_url(sharing: SharingState) -> Finding | None:
@@ -267,6 +265,7 @@ def _store_addresses(sharing: SharingState, now_ms: Millis, _batch: Batch, resul
         return
     sharing.addresses = result
     is_complete = result.keys() >= set(_iter_names(sharing))
-    findings = (_check_ca_name(sharing, feature) for feature in shared.FEATURES.values())
-    if is_complete and not any(findings) and not _check_crl_url(sharing):
+    names = filter(None, (_get_ca_name(sharing, feature) for feature in shared.FEATURES.values()))
+    is_found = is_complete and all(_leads_to(sharing, n, sharing.node.addresses) for n in names)
+    if is_found and not _check_crl_url(sharing):
         sharing.resolve_at_ms = now_ms + RESOLVE_INTERVAL_MS

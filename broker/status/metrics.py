@@ -13,6 +13,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import StorageError
+from broker.guests.expiry import is_needed
 from broker.health import verdict
 from broker.health.deployments import iter_failing_ssh
 from broker.health.outage import get_own_survival_time
@@ -192,7 +193,8 @@ def collect_journal_and_backup(status: StatusState, caller: Caller) -> Iterator[
 
 def _collect_guest_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
     yield make_metric_sample(Metric.GUESTS, status.ledger.count_guests())
-    rows = list_certificates_in_use(status.node, now, GUESTS_MAX)
+    in_use = list_certificates_in_use(status.node, now, GUESTS_MAX)
+    rows = [row for row in in_use if is_needed(status.node, row, now)]
     for label, row in {row.holder: row for row in reversed(rows)}.items():
         yield make_metric_sample(Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS, row.not_after, label)
         yield make_metric_sample(Metric.GUEST_NOT_BEFORE_TIMESTAMP_SECONDS, row.not_before, label)

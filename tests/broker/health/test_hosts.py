@@ -188,6 +188,7 @@ def test_restart_does_not_announce_that_ssh_works(mesh):
 
 def test_sleeping_laptop_and_rebooting_standby_send_no_alert(mesh):
     configure(mesh["nas"], health=HealthSettings(often_off=True))
+    serve(mesh)
     mesh.run(40_000)
     mesh["nas"].down = mesh["pi"].down = True
     revoke = RevokeMember(host="pi", reason="cessation_of_operation", operator="ann")

@@ -64,7 +64,7 @@ def enable_responder(node: InProcessNode) -> None:
     roster.settings = replace(roster.settings, listen=listen, ocsp=OCSPSettings(enabled=True))
 
 
-def get_warning(cluster: Cluster, host: str, code: str = "ocsp.isolated") -> str:
+def get_warning(cluster: Cluster, host: str, code: str = "primary.restricted") -> str:
     problems = status(cluster, host).problems
     return next((each.text for each in problems if each.code == code), "")
 
@@ -118,15 +118,34 @@ def test_neither_side_of_a_split_pair_says_good_until_an_operator_decides(
     cluster.partition("atlas", "birch")
     cluster.run(30_000, until=lambda: cluster.is_active_primary(birch))
     assert (ask(atlas, phone), ask(birch, phone)) == ("isolated", "isolated")
-    assert get_warning(cluster, "birch") == ""  # the responder is off
+    assert "OCSP" not in get_warning(cluster, "birch")  # the responder is off
     for node in (atlas, birch):
         enable_responder(node)
-    assert get_warning(cluster, "atlas").endswith("certmesh host revoke HOST")
-    assert get_warning(cluster, "birch").endswith("certmesh standby promote")
+    cluster.run(10_000)
+    assert "OCSP" in get_warning(cluster, "atlas")
+    assert "OCSP" in get_warning(cluster, "birch")
     birch.ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
     revoke(atlas.broker, birch.peer.serial)
     assert (ask(atlas, phone), ask(birch, phone)) == ("good", "good")
     assert get_warning(cluster, "atlas") == get_warning(cluster, "birch") == ""
+
+
+@pytest.mark.long
+def test_paused_responder_is_an_error_only_once_a_client_has_asked(home, clock):
+    cluster = create(home, clock, standby=True)
+    atlas, phone = cluster["atlas"], issue(cluster["atlas"].broker, "phone")
+    enable_responder(atlas)
+    cluster["birch"].down = cluster["cedar"].down = True
+    cluster.run(30_000)
+
+    def list_errors():
+        return [p.code for p in status(cluster, "atlas").problems if p.severity == "error"]
+
+    assert list_errors() == []
+    assert ask(atlas, phone) == "isolated"
+    assert list_errors() == ["primary.restricted"]
+    atlas.ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
+    assert (ask(atlas, phone), list_errors()) == ("good", [])
 
 
 @pytest.mark.long

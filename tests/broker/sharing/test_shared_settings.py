@@ -12,6 +12,7 @@ from broker.renewal.rate_limit import OWN_CERTIFICATE_KEY
 from broker.runtime import restart_backoff
 from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
+from broker.sharing import observe
 from broker.wire.base import Ack
 from broker.wire.fact_levels import LOGIN_LEVEL, SSH_LEVEL
 from broker.wire.failover import ListStandbys, RemoveStandby, StandbyListView
@@ -213,6 +214,16 @@ def test_shared_port_of_another_listener_is_not_applied(mesh: InProcessMesh) -> 
     gaps = find_gaps(mesh)
     assert (list(gaps), "listen.metrics" in gaps["acme"].reason) == (["acme"], True)
     assert get_settings(mesh["borea"]).listen.acme == ""
+
+
+@pytest.mark.parametrize("addresses", [(), ("192.0.2.1",)])
+def test_ca_name_is_a_gap_only_if_it_is_in_dns(mesh: InProcessMesh, addresses) -> None:
+    share(mesh["atlas"], ACME)
+    find_gaps(mesh)
+    sharing = mesh["borea"].broker.subsystems.sharing
+    sharing.addresses = {"ca.home.internal": frozenset(addresses)}
+    hints = [report.hint for report in observe.report_features(sharing, sharing.changed_ms)]
+    assert any("DNS" in hint for hint in hints) == bool(addresses)
 
 
 def test_listener_counts_only_if_its_process_reports_the_port(

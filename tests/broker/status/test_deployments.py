@@ -355,7 +355,8 @@ def test_service_of_a_dead_primary_stays_unknown_after_a_restart(mesh: InProcess
     mesh["birch"].restart()
     mesh.run(20_000)
     assert list_states(mesh["birch"], "atlas") == {"wiki": "unknown"}
-    assert "member.offline" in list_codes(mesh["birch"])
+    assert "standby.not_ready" in list_codes(mesh["birch"])
+    assert len(list_warnings(mesh["birch"])) == 1
 
 
 def test_new_site_has_time_to_be_configured(mesh: InProcessMesh) -> None:

@@ -1,0 +1,164 @@
+"""There is no alert unless somebody must act, and one cause is one problem."""
+
+import pytest
+from msgspec.structs import replace
+
+from broker.clock import wall_clock_s
+from broker.health.rules import ROUTINE_S
+from broker.units import DAY_S
+from broker.wire.base import Reply
+from broker.wire.deployments import DeploymentReport
+from broker.wire.facts import PolicyChanged
+from broker.wire.failover import PromoteNode
+from broker.wire.guests import AuthorizeServiceCertificate, IssueServiceCertificate
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.problems import Problem, ProblemCode
+from broker.wire.roster import RevokeMember
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.mesh.notification_helpers import (
+    let_time_pass,
+    list_notifications,
+    mesh_with_notifications,
+    renew_members,
+)
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def mesh(home, monkeypatch):
+    monkeypatch.setattr("broker.health.findings._iter_process_warnings", lambda *_: ())
+    settings = {"backup": {"every": "0s"}, "health": {"grace": "40s"}}
+    with mesh_with_notifications(home, "birch", **settings) as opened:
+        set_policy(opened, expired_grace_s=365 * DAY_S, outage_budget_s=DAY_S)
+        yield opened
+
+
+def set_policy(mesh, **changes):
+    ledger = mesh["atlas"].broker.ledger
+    fact = PolicyChanged(replace(ledger.mesh().policy, **changes), tuple(changes))
+    ledger.begin()
+    ledger.append(fact, actor="ann", now=wall_clock_s())
+    ledger.commit()
+
+
+def deploy(mesh, host, use=None):
+    """Deploy a ten-day certificate."""
+    grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), use, host, "ann")
+    mesh["atlas"].ask(Service.CONSOLE, replace(grant, lifetime_s=10 * DAY_S), Reply)
+    request = IssueServiceCertificate("wiki", make_csr("wiki"), mesh[host].peer)
+    issued = mesh["atlas"].ask(Service.GATEWAY, request, Reply).issued
+    entry = DeploymentReport("wiki", "installed", serial=issued.serial, not_after=issued.not_after)
+    report(mesh, host, entry)
+    return entry
+
+
+def report(mesh, host, *entries):
+    mesh[host].deployments = entries
+    mesh[host].report_own_certificate()
+    mesh.run(6_000)
+
+
+def switch_off(mesh, host, seconds):
+    mesh[host].down = True
+    mesh.run(20_000)
+    let_time_pass(mesh, seconds)
+
+
+def get_status(node):
+    return node.ask(Service.CONSOLE, GetStatus(), StatusView)
+
+
+def list_events(node):
+    return [notice.event for notice in list_notifications(node)]
+
+
+def test_removed_service_expires_quietly(mesh):
+    deploy(mesh, "birch")
+    report(mesh, "birch")
+    let_time_pass(mesh, 11 * DAY_S)
+    assert (get_status(mesh["atlas"]).problems, list_events(mesh["atlas"])) == ((), [])
+
+
+def test_client_certificate_of_a_laptop_alerts_only_if_it_stays_expired_after_its_return(mesh):
+    atlas = mesh["atlas"]
+    deploy(mesh, "birch", "client")
+    switch_off(mesh, "birch", 11 * DAY_S)
+    assert get_status(atlas).problems == ()
+    mesh["birch"].down = False
+    mesh.run(20_000)
+    assert list_events(atlas) == []
+    mesh.run(30_000)
+    assert "member.expired" in list_events(atlas)
+
+
+def test_absent_laptop_counts_toward_the_budget_only_if_it_could_not_renew(mesh):
+    switch_off(mesh, "birch", 22 * DAY_S)
+    renew_members(mesh, "atlas")
+    let_time_pass(mesh, 9 * DAY_S)
+    assert get_status(mesh["atlas"]).outage.weakest == "atlas"
+    set_policy(mesh, expired_grace_s=60)
+    assert get_status(mesh["atlas"]).outage.weakest == "birch"
+
+
+def test_absent_laptop_need_not_confirm_a_revocation(mesh):
+    mesh.join("pi", 9)
+    mesh.run(8_000)
+    mesh["birch"].down = mesh["pi"].down = True
+    mesh["atlas"].ask(Service.CONSOLE, RevokeMember("pi", "stolen", "ann"), Reply)
+    let_time_pass(mesh, ROUTINE_S)
+    assert get_status(mesh["atlas"]).problems == ()
+
+
+def test_overdue_service_has_time_to_renew_after_a_boot(mesh):
+    atlas, entry = mesh["atlas"], deploy(mesh, "atlas")
+    mesh.clock.advance(9 * DAY_S * 1000)
+    atlas.restart()
+    report(mesh, "atlas", replace(entry, step="issue", detail="there is no primary"))
+    mesh.run(20_000)
+    assert list_events(atlas) == []
+    let_time_pass(mesh, ROUTINE_S)
+    assert "renewal.failed" in list_events(atlas)
+
+
+@pytest.mark.parametrize(("lost", "left"), [("birch", "atlas"), ("atlas", "birch")])
+def test_loss_of_half_a_pair_is_one_problem_and_one_alert(mesh, lost, left):
+    mesh.nominate_standby("birch")
+    deploy(mesh, lost)
+    switch_off(mesh, lost, 2 * ROUTINE_S)
+    mesh.run(20_000)
+    [problem] = get_status(mesh[left]).problems
+    assert (problem.code, problem.remedy) == ("primary.restricted", "certmesh standby promote")
+    mesh[left].ask(Service.CONSOLE, PromoteNode("ann"), Reply)
+    let_time_pass(mesh, 2 * ROUTINE_S)
+    [problem] = get_status(mesh[left]).problems
+    assert (problem.code, "wiki" in problem.text) == ("standby.not_ready", True)
+    [alert] = (n for n in list_notifications(mesh[left]) if n.event != "failover.promoted")
+    assert "wiki" in alert.detail
+    assert "standby promote" in alert.detail
+
+
+def test_services_of_a_standby_alert_although_another_standby_is_ready(mesh):
+    mesh.join("pi", 9)
+    for host in ("birch", "pi"):
+        mesh.nominate_standby(host)
+    deploy(mesh, "birch")
+    switch_off(mesh, "birch", ROUTINE_S)
+    assert [p.code for p in get_status(mesh["atlas"]).problems] == ["standby.not_ready"]
+    assert list_events(mesh["atlas"]) == ["problem.raised"]
+
+
+def test_blocked_takeover_is_one_problem_whose_remedy_works(mesh, monkeypatch):
+    birch = mesh["birch"]
+    mesh.join("pi", 9)
+    mesh.nominate_standby("birch")
+    mesh.run(8_000)
+    mesh["atlas"].down = mesh["pi"].down = True
+    mesh.run(30_000)
+    errors = [Problem(ProblemCode.PROCESS_ERROR, "atlas: timed out", "roster-sync")]
+    monkeypatch.setattr("broker.health.findings._iter_process_warnings", lambda *_: errors)
+    [problem] = get_status(birch).problems
+    assert (problem.code, problem.remedy) == ("primary.silent", "certmesh standby promote")
+    birch.ask(Service.CONSOLE, PromoteNode("ann"), Reply)
+    mesh.run(20_000, until=lambda: mesh.is_active_primary(birch))
