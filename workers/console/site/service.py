@@ -13,11 +13,11 @@ from msgspec.structs import replace
 from broker.clock import boottime_ms
 from broker.display import survival
 from broker.display.health import collect_health_problems
+from broker.display.standby_text import list_unready_standbys
 from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
-from broker.wire.problems import ProblemCode
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
@@ -205,7 +205,7 @@ class DashboardSite:
             "me": caller,
             "status": status,
             "concerns": [p.text for p in problems],
-            "has_unready_standby": any(p.code == ProblemCode.STANDBY_NOT_READY for p in problems),
+            "has_unready_standby": bool(list_unready_standbys(status.standbys)),
             "now": status.now,
             "error": None,
         }
