@@ -14,8 +14,12 @@ The caller passes in the boot-time clock and applies the returned effects. It mu
 when it is returned, because it would be unsafe to keep serving during the disk write.
 """
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
+from broker.election import verdict
+from broker.election.attendance import Attendance
 from broker.election.inputs import (
     ElectionConfig,
     ElectionInputs,
@@ -33,12 +37,7 @@ from broker.election.leader_heartbeats import (
     restore_newest_leader_heartbeat,
     store_newer_leader_heartbeats,
 )
-from broker.election.pause_detection import (
-    PauseDetector,
-    describe_journal_lag,
-    describe_takeover_evidence,
-    explain_why_takeover_is_unjustified,
-)
+from broker.election.pause_detection import PauseDetector, describe_journal_lag
 from broker.election.phases import (
     ROLES,
     Effect,
@@ -53,6 +52,7 @@ from broker.election.phases import (
 )
 from broker.units import Millis
 from broker.wire.ids import Role
+from broker.wire.node import TakeoverMode
 from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 PRIMARY_PHASES = (Phase.PENDING, Phase.SERVING, Phase.CARETAKING)
@@ -92,6 +92,8 @@ class Election:
         self.beats = restore_newest_leader_heartbeat(persisted)
         self.withheld = ""
         self.contacts = NodeContactTracker(config.timing.grace_ms, now_ms)
+        self.attendance = Attendance(config.timing, persisted, now_ms)
+        self._rejected_until_ms = now_ms
         self._beat_ages = HeartbeatAgeEstimator(config.timing)
         self._is_caretaker, self._operator_confirmed = persisted.alone, persisted.vouched
         self._contested = persisted.contested
@@ -133,6 +135,8 @@ class Election:
             beat_number=newest.number if newest and newest.term == leader.term else 0,
             contested=self._contested,
             vouched=self._operator_confirmed,
+            sole_peer=self.attendance.sole_peer,
+            stopped=tuple(self.attendance.stopped.items()),
         )
 
     def is_promotion_requested(self, now_ms: Millis) -> bool:
@@ -178,6 +182,8 @@ class Election:
             promotion.cause == CAUSE_OPERATOR,
         )
         self._contested = False
+        if promotion.cause == CAUSE_SILENCE:
+            self.attendance.stopped.clear()  # a primary that never resigned resumes when it starts
         self.pause_detector.clear_restored_from_backup_flag()
         self._silence, self._caught_up_ms = LastPrimaryContact(now_ms), now_ms
         self._promotion_requested_ms, self.withheld = Millis(-self.config.timing.grace_ms), ""
@@ -191,6 +197,8 @@ class Election:
     ) -> PhaseChangedEffect:
         """Stop being the primary immediately."""
         self._is_caretaker = self._contested = self._operator_confirmed = False
+        if cause is TransitionReason.OUTRANKED:
+            self.attendance.stopped.clear()  # one of them is evidently back
         self.pause_detector.clear_restored_from_backup_flag()
         self._silence = LastPrimaryContact(now_ms)
         return self._change_phase(cause, detail)
@@ -241,8 +249,17 @@ class Election:
         return self._change_phase(TransitionReason.CONFIRMED, detail)
 
     def confirm_isolated_primary(self) -> None:
-        """Allow all writes on an isolated primary, until it next has contact with any node."""
+        """Allow all writes on an isolated primary, until another key holder reports to it."""
         self._operator_confirmed = True
+
+    def are_rivals_known_down(self, inputs: ElectionInputs) -> bool:
+        """Return whether the other key holders are down, by their own word or an operator's."""
+        rivals = inputs.get_key_holders_except(self.host)
+        return self._operator_confirmed or rivals <= self.attendance.stopped.keys()
+
+    def record_certificate_rejection(self, now_ms: Millis) -> None:
+        """Record that a running key holder turned away this node's expired certificate."""
+        self._rejected_until_ms = Millis(now_ms + self.config.timing.grace_ms)
 
     def record_own_heartbeat(self, beat: PrimaryHeartbeat) -> None:
         """Record a leader heartbeat that this node signed."""
@@ -264,6 +281,8 @@ class Election:
         if observation.claim is not None:
             self._observe_term(max(observation.claim.term, observation.claim.highest_term))
             self.contacts.record_role_report(observation.claim, now_ms)
+            self.attendance.record_role_report(observation.claim, self.role, now_ms)
+            self._operator_confirmed = False
         if self.phase in PRIMARY_PHASES:
             self._resolve_rivals(
                 find_rival_primaries(self.term, self.host, newer, observation.claim),
@@ -287,7 +306,7 @@ class Election:
         if was_isolated and self.phase in STANDBY_PHASES:
             self._silence = LastPrimaryContact(now_ms)
         self.contacts.record_contact(host, now_ms)
-        self._operator_confirmed = False
+        self.attendance.record_contact(host, now_ms)
 
     def _resolve_rivals(
         self, rivals: dict[str, bool], now_ms: Millis, effects: list[Effect]
@@ -429,6 +448,7 @@ class Election:
         """Advance the timers and return the resulting effects. Call this every few seconds."""
         effects: list[Effect] = []
         self._observe_term(inputs.version.term)  # a new primary's rows can precede its heartbeat
+        self.attendance.forget_removed(inputs.key_holders)
         self._detect_and_handle_process_pause(inputs, now_ms, effects)
         locked = (
             inputs.unready == "locked"
@@ -535,11 +555,27 @@ class Election:
             return behind
         if requested or (self._silence.left and self._silence.successor == self.host):
             return ""
-        if self.config.mode == "manual":
-            return "failover.mode is manual"
-        return explain_why_takeover_is_unjustified(
-            self.config, inputs, self._silence, self._find_nodes_heard_since_outage(now_ms)
-        )
+        if self._silence.left and self.config.mode != "manual":
+            return ""  # a signed step-down needs no witness
+        if now_ms < self._rejected_until_ms:
+            return "its certificate has expired, and another key holder is running"
+        return self._judge_silence(inputs, now_ms).blocker
+
+    def _judge_silence(self, inputs: ElectionInputs, now_ms: Millis) -> verdict.Verdict:
+        witnesses = self._find_nodes_heard_since_outage(now_ms)
+        return verdict.judge(self.config, inputs, witnesses, self.attendance.sole_peer)
+
+    def forecast(
+        self, config: ElectionConfig, inputs: ElectionInputs, successor: str, online: Iterable[str]
+    ) -> TakeoverMode:
+        """Predict what the ready standby `successor` would do if the primary failed now.
+
+        `config` has that standby's settings, and `online` the hosts that can reach it.
+        """
+        primary = self.leader.host if self.leader else ""
+        sole_peer = self.attendance.sole_peer
+        witnesses = set(online) - {primary, successor, *self.attendance.stopped}
+        return verdict.judge(config, inputs, () if sole_peer else witnesses, sole_peer).mode
 
     def _find_nodes_heard_since_outage(self, now_ms: Millis) -> frozenset[str]:
         """Return the nodes that were in contact after the primary stopped responding."""
@@ -552,14 +588,14 @@ class Election:
         if self._silence.left:
             proof = f"{PLANNED_EVIDENCE} from {old_primary} to {self.host}"
         else:
-            proof = describe_takeover_evidence(
+            proof = verdict.describe_evidence(
                 old_primary, self.silent_ms(now_ms), self._find_nodes_heard_since_outage(now_ms)
             )
         if self.is_promotion_requested(now_ms):
             return self._next_term_promotion(CAUSE_OPERATOR, proof)
         if self._silence.left:
             return self._next_term_promotion("handover", proof)
-        alone = inputs.others <= 1 and self.config.lone_pair == "caretaker"
+        alone = self._judge_silence(inputs, now_ms).mode == "caretaker"
         return self._next_term_promotion(CAUSE_SILENCE, proof, caretaker=alone)
 
     def _next_term_promotion(
@@ -587,11 +623,9 @@ class Election:
             return reason
         if self.phase is Phase.CARETAKING:
             return "caretaker: the other key holder may still be running behind a network partition"
-        if inputs.get_key_holders_except(self.host) and not (
-            self._operator_confirmed or self.contacts.list_recently_contacted_hosts(now_ms)
-        ):
-            return "isolated: no contact with any other host for a full grace period"
-        return "full"
+        if self.are_rivals_known_down(inputs):
+            return "full"
+        return "full" if self.contacts.list_recently_contacted_hosts(now_ms) else verdict.ISOLATED
 
     def explain_unready_standby(self, inputs: ElectionInputs) -> str:
         """Return why this standby is unable to take over, or "" if it is able to."""

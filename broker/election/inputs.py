@@ -60,6 +60,11 @@ class ElectionTiming(msgspec.Struct, frozen=True):
         return max(self.process_pause_threshold_ms, self.beat_ms * 3 // 2)
 
     @property
+    def absence_threshold_ms(self) -> int:
+        """Silence after which a host counts as away: the grace period, or three heartbeats."""
+        return 2 * self.isolation_threshold_ms
+
+    @property
     def heartbeat_relay_delay_ms(self) -> int:
         """Normal maximum age of a leader heartbeat that a member relays with its next heartbeat."""
         return self.beat_ms + self.tick_ms
@@ -164,6 +169,7 @@ class PersistedElectionState(Body, frozen=True):
         contested: Another node may have rows with this node's next sequence numbers (after a
             restore, or a shared term), so it may serve again only in a new term.
         vouched: An operator confirmed that the unreachable nodes are down.
+        sole_peer: See `broker.election.attendance`, also for `stopped`.
     """
 
     phase: Text
@@ -177,3 +183,5 @@ class PersistedElectionState(Body, frozen=True):
     beat_number: Count = 0
     contested: bool = False
     vouched: bool = False
+    sole_peer: Text = ""
+    stopped: tuple[tuple[Text, Text], ...] = ()

@@ -6,6 +6,7 @@ heartbeat seen from a primary of an already known term, because it could be of a
 """
 
 from collections.abc import Set as AbstractSet
+from itertools import islice
 from typing import NamedTuple
 
 from broker.election.inputs import ElectionTiming, PeerObservation, PersistedElectionState
@@ -183,6 +184,11 @@ class NodeContactTracker:
     def silent_ms(self, now_ms: Millis) -> int:
         """Return the time since the last contact with any node."""
         return now_ms - next(reversed(self._last_contact_ms.values()), self._began_ms)
+
+    def hears_several_hosts(self, now_ms: Millis) -> bool:
+        """Return whether at least two nodes were in contact within the grace period."""
+        second_ms = next(islice(reversed(self._last_contact_ms.values()), 1, None), None)
+        return second_ms is not None and now_ms - second_ms <= self._grace_ms
 
     def witnesses(self, since_ms: Millis, now_ms: Millis, primary: str) -> frozenset[str]:
         """Return the nodes in contact since `since_ms`, which can confirm that the primary is down.

@@ -8,12 +8,15 @@ own boot-time clock from before it sent the query. It takes over in a term highe
 seen. The database checks the lease again in every write transaction.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 from typing_extensions import override
 
 from broker.election import election, phases
 from broker.election.inputs import ElectionConfig, ElectionInputs, Leader, PersistedElectionState
 from broker.units import Millis
+from broker.wire.node import TakeoverMode
 
 LEASE_QUERY_INTERVAL_MS = 1_000
 RESERVED_MS_MIN = 3 * LEASE_QUERY_INTERVAL_MS
@@ -223,6 +226,13 @@ class LeasedElection(election.Election):
         ):
             return "failover.mode is manual"
         return ""
+
+    @override
+    def forecast(
+        self, config: ElectionConfig, inputs: ElectionInputs, successor: str, online: Iterable[str]
+    ) -> TakeoverMode:
+        """Predict a takeover, which the lease decides without witnesses."""
+        return "manual" if config.mode == "manual" else "automatic"
 
     @override
     def write_blocker(self, inputs: ElectionInputs, now_ms: Millis) -> str:

@@ -1,18 +1,12 @@
-"""Detect pauses of this node, and decide whether the evidence justifies a takeover.
+"""Detect pauses of this node, and a journal that has fallen behind.
 
 A pause shows up as a long gap between ticks, on a clock that keeps running during suspend. After a
 pause, a node cannot rely on its role or on the silence that it observed.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
-from broker.election.inputs import (
-    ElectionConfig,
-    ElectionInputs,
-    ElectionTiming,
-    JournalTermAndSequence,
-    LastPrimaryContact,
-)
+from broker.election.inputs import ElectionInputs, ElectionTiming, JournalTermAndSequence
 from broker.election.leader_heartbeats import NodeContactTracker
 from broker.units import Millis
 
@@ -80,9 +74,6 @@ class PauseDetector:
         return all(contacts.has_contact_since(host, since_ms) for host in rivals)
 
 
-WITNESSES_LISTED_MAX = 8
-
-
 def describe_journal_lag(published: JournalTermAndSequence, inputs: ElectionInputs) -> str:
     """Describe how far this journal lags behind the highest published head, or return ""."""
     if published <= inputs.version:
@@ -94,35 +85,3 @@ def describe_journal_lag(published: JournalTermAndSequence, inputs: ElectionInpu
         f"lagging: the mesh has reached term {published.term}, but this journal ends in term "
         f"{local.term}"
     )
-
-
-def explain_why_takeover_is_unjustified(
-    config: ElectionConfig,
-    inputs: ElectionInputs,
-    silence: LastPrimaryContact,
-    witnesses: Collection[str],
-) -> str:
-    """Return why the primary's silence does not justify a takeover, or "" if it does.
-
-    `witnesses` are the nodes that contacted this one after the primary stopped responding, which
-    shows that this node is not the isolated one. Earlier contact proves nothing, because an
-    isolated node loses contact with all nodes at about the same time. No witness is needed if the
-    primary announced its step-down in a signed heartbeat.
-    """
-    if silence.left:
-        return ""
-    if inputs.others <= 1:
-        return "lone pair" if config.lone_pair == "wait" else ""
-    if not witnesses:
-        return "isolated: no contact with any other host for a full grace period"
-    members = len(set(witnesses) - set(inputs.key_holders))
-    if config.mode == "witnessed" and members < config.witnesses:
-        return f"{members} of {config.witnesses} witnesses"
-    return ""
-
-
-def describe_takeover_evidence(primary: str, silent_ms: int, witnesses: Iterable[str]) -> str:
-    """Describe the evidence for a takeover, for the journal and for alerts."""
-    names = ", ".join(sorted(witnesses)[:WITNESSES_LISTED_MAX])
-    confirmation = f"confirmed by {names}" if names else "not confirmed by another host"
-    return f"no heartbeat from {primary} for {silent_ms / 1000:.1f} s ({confirmation})"

@@ -12,9 +12,11 @@ from broker.failover.reachability import explain_faulty_standby, explain_unreach
 from broker.failover.role import apply_election_phase_change, save_election_state_if_changed
 from broker.failover.state import FailoverState
 from broker.node.state import PendingPrimaryHandover
+from broker.runtime import restart_note
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
+from broker.wire.events import RoleChanged
 from broker.wire.facts import PrimarySteppedDown
 
 HANDOVER_TIMEOUT_MS = 2_000
@@ -105,6 +107,26 @@ def finish_handover(failover: FailoverState, batch: Batch, now_ms: Millis) -> No
     )
     if is_replicated or now_ms >= handover.until_ms:
         resign_as_primary(failover, batch, handover.successor, now_ms)
+
+
+def prepare_for_shutdown(failover: FailoverState, batch: Batch, now_ms: Millis) -> str:
+    """Announce the stop and hand over, unless this is a restart. Return the successor, or "".
+
+    This runs when supervisord begins to shut down. The failover worker, which it stops after all
+    other workers, is woken to deliver the role report.
+    """
+    node, election = failover.node, failover.node.election
+    if not node.shutdown:
+        node.set_shutdown("restart" if restart_note.take(failover.paths) else "stop")
+    if node.shutdown == "restart" or election is None or node.role == "member":
+        return ""
+    batch.publish(RoleChanged(node.role, node.term))
+    if not node.is_active_primary or election.write_blocker(node.get_election_inputs(), now_ms):
+        return ""
+    successor = next(iter(list_ready_standbys(failover, now_ms)), "")
+    if successor:
+        resign_as_primary(failover, batch, successor, now_ms)
+    return successor
 
 
 def resign_as_primary(

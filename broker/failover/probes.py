@@ -159,6 +159,7 @@ def record_probe_results(
         claim = probe.claim
         if probe.host in holders:
             fencing.record_probe(failover, batch, probe, caller.now_ms)
+            _record_rejection_if_expired(failover, caller, probe)
         if claim is None or claim.host != probe.host or probe.host not in holders:
             continue
         clone_detection.record_instance_id(failover, claim, probe.address, caller.now_ms)
@@ -168,6 +169,19 @@ def record_probe_results(
         answer = msgspec.structs.replace(observation, is_reply=True)
         feed_peer_message_to_election(failover, batch, answer, probe.gossip, caller.now_ms)
     return Ack()
+
+
+def _record_rejection_if_expired(
+    failover: FailoverState, caller: Caller, probe: wire.PeerProbeResult
+) -> None:
+    """Keep a node whose own certificate has expired from taking a rejection for silence.
+
+    A peer whose certificate has expired too fails verification first, and so holds nobody back.
+    """
+    node = failover.node
+    is_rejected = probe.hung_up or probe.refusal == NotAMemberError.code.value
+    if is_rejected and node.election is not None and node.own_certificate.is_expired(caller.now):
+        node.election.record_certificate_rejection(caller.now_ms)
 
 
 @handler(by=Service.CONSOLE, reads=True)
@@ -217,6 +231,8 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         features=failover.report_features(now_ms),
         rules=takeover.describe(node.settings.failover),
         has_root_key=root_key.opens_with_passphrase(failover.authority),
+        hears_others=election.contacts.hears_several_hosts(now_ms),
+        stopping=node.shutdown == "stop",
     )
 
 

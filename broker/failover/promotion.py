@@ -6,7 +6,11 @@ from broker.core.handler import handler
 from broker.election.phases import Phase
 from broker.errors import CALockedError, ConflictError, NotPrimaryError, WithheldError
 from broker.failover import fencing, post_restore
-from broker.failover.handover import choose_standby_for_handover, resign_as_primary, start_handover
+from broker.failover.handover import (
+    choose_standby_for_handover,
+    prepare_for_shutdown,
+    start_handover,
+)
 from broker.failover.role import apply_election_phase_change, save_election_state_if_changed
 from broker.failover.state import FailoverState
 from broker.failover.takeover import apply_election_effects, journal_end_of_caretaker_mode
@@ -84,17 +88,17 @@ def promote_this_node(
 def step_down(
     failover: FailoverState, batch: Batch, caller: Caller, request: StepDown
 ) -> StepDownAnswer:
-    """Hand the primary role over to a ready standby.
+    """Hand the primary role over to a ready standby, or prepare any node for its shutdown.
 
     Raises:
         NotPrimaryError: This node is not the active primary.
         ConflictError: The requested standby is not ready, or none is.
     """
-    failover.node.require_active_primary_role()
-    successor = choose_standby_for_handover(failover, request.successor, caller.now_ms)
     if request.closing:
-        resign_as_primary(failover, batch, successor, caller.now_ms)
+        successor = prepare_for_shutdown(failover, batch, caller.now_ms)
     else:
+        failover.node.require_active_primary_role()
+        successor = choose_standby_for_handover(failover, request.successor, caller.now_ms)
         cause = f"requested by {request.operator}"
         start_handover(failover, batch, successor, cause, caller.now_ms)
     return StepDownAnswer(successor, failover.ledger.term)

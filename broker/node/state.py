@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -36,6 +36,8 @@ CLONE_TRACKING_HOSTS_MAX = 10_000
 """Maximum number of members that a key holder tracks for clone detection."""
 
 LOST_AFTER_HEARTBEATS = 2
+
+Shutdown = Literal["", "restart", "stop"]
 
 
 class Rejection(NamedTuple):
@@ -146,6 +148,7 @@ class NodeState(Subsystem):
         addresses: This node's current addresses. `known_addresses` are the persisted ones.
         clock: Wall-clock jump detection. `clock_off_s` is the offset from members' clocks.
         handover: The handover in progress, if any.
+        shutdown: Why this node's processes are being stopped, if they are.
         followers: The standbys' replication progress, while this node is the primary.
         is_ca_unlocked: Callback that returns whether the CA key is usable here.
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
@@ -170,6 +173,7 @@ class NodeState(Subsystem):
     clock: ClockJumpDetector = msgspec.field(default_factory=ClockJumpDetector)
     clock_off_s: int = 0
     handover: PendingPrimaryHandover | None = None
+    shutdown: Shutdown = ""
     followers: StandbyProgressTracker | None = None
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
@@ -238,6 +242,9 @@ class NodeState(Subsystem):
 
     def set_fence(self, fence: Fence) -> None:
         self.fence = fence
+
+    def set_shutdown(self, shutdown: Shutdown) -> None:
+        self.shutdown = shutdown
 
     def set_election(self, election: Election) -> None:
         self.election = election
@@ -410,6 +417,8 @@ class NodeState(Subsystem):
     def _get_reason_cannot_become_primary(self) -> str:
         if not self.is_ca_unlocked():
             return "locked"
+        if self.shutdown == "stop":
+            return "it is shutting down"
         if not self.own_certificate.present:
             return "it has no certificate yet"
         failed_ms, grace_ms = self.core.storage_failed_ms, self.settings.failover.grace.ms

@@ -356,6 +356,8 @@ def _get_standby_readiness(
         election.contacts.get_last_contact_time_ms(host),
     )
     grace_ms = replication.settings.failover.grace.ms
+    if host in election.attendance.stopped:
+        return "away", "it was shut down"
     if report is None and reachability.did_probing_start_recently(failover, host, now_ms):
         return "unready", "waiting for replication status"
     if report is None or heard_ms is None or now_ms - heard_ms > grace_ms:

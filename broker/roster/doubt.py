@@ -27,7 +27,7 @@ def find_doubt(roster: RosterState, caller: Moment) -> OCSPRefusal:
         not roster.ledger.is_shared
         and election.contacts.silent_ms(caller.now_ms) > roster.settings.failover.grace.ms // 2
         and bool(node.get_other_key_holder_endpoints())
-        and not election.persisted_state.vouched
+        and not election.are_rivals_known_down(node.get_election_inputs())
     )
     if is_cut_off or election.restriction(node.get_election_inputs(), caller.now_ms) != "full":
         return "isolated"

@@ -1,14 +1,15 @@
 """Predict how a ready standby would replace the primary, by the rules of `broker.election`."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
+
+from msgspec.structs import replace
 
 from broker.authority import root_key
 from broker.ledger.backend import LOCAL
 from broker.node import presence
 from broker.node.state import NodeState
 from broker.settings import takeover
-from broker.settings.sections import FailoverSettings
 from broker.status.state import StatusState
 from broker.units import UnixSeconds
 from broker.wire.failover import StandbyListEntry
@@ -16,11 +17,11 @@ from broker.wire.node import TakeoverMode, TakeoverOutlook
 
 
 def predict(
-    status: StatusState, lines: Iterable[StandbyListEntry], now: UnixSeconds
+    status: StatusState, lines: Sequence[StandbyListEntry], now: UnixSeconds
 ) -> TakeoverOutlook:
     """Return the outlook of a key holder, given its list of all key holders."""
     settings = status.node.settings
-    mode = _predict_mode(status.node, takeover.get_for_successor(settings.failover, lines), now)
+    mode = _predict_mode(status.node, lines, now)
     return TakeoverOutlook(
         mode=mode,
         root_key=root_key.find_host(status.authority),
@@ -40,28 +41,32 @@ def _find_database_host(node: NodeState) -> str:
     return next((host for host, endpoint in others.items() if address in endpoint.addresses), "")
 
 
-def _predict_mode(node: NodeState, settings: FailoverSettings, now: UnixSeconds) -> TakeoverMode:
-    if node.ledger.is_shared:  # the database's lease decides, without witnesses
-        return "manual" if settings.mode == "manual" else "automatic"
-    is_pair = node.get_election_inputs().others <= 1
-    if settings.mode == "manual" or (is_pair and settings.lone_pair == "wait"):
+def _predict_mode(
+    node: NodeState, lines: Sequence[StandbyListEntry], now: UnixSeconds
+) -> TakeoverMode:
+    if (election := node.election) is None:
         return "manual"
-    if is_pair:
-        return "caretaker" if settings.lone_pair == "caretaker" else "automatic"
-    witnesses = len(list(islice(_iter_online_members(node, now), settings.witnesses)))
-    if settings.mode == "witnessed":
-        return "automatic" if witnesses == settings.witnesses else "unwitnessed"
-    standbys = sum(
-        row.role == "standby" and (row.host == node.host or not presence.is_offline(node, row, now))
-        for row in node.ledger.list_ca_key_holders()
+    rules = takeover.get_for_successor(node.settings.failover, lines)
+    config = replace(
+        election.config, mode=rules.mode, witnesses=rules.witnesses, lone_pair=rules.lone_pair
     )
-    return "automatic" if witnesses or standbys > 1 else "unwitnessed"
+    holders = [
+        row for row in node.ledger.list_ca_key_holders() if not presence.is_offline(node, row, now)
+    ]
+    standbys = [row.host for row in holders if row.role == "standby"]
+    ready = next((line for line in lines if line.state == "ready"), None)
+    successor = ready.host if ready else min(standbys, default="")
+    cut_off = ready.missed_by if ready else ()
+    members = (host for host in _iter_online_members(node, now) if host not in cut_off)
+    online = (*standbys, *islice(members, rules.witnesses))
+    return election.forecast(config, node.get_election_inputs(), successor, online)
 
 
 def _iter_online_members(node: NodeState, now: UnixSeconds) -> Iterator[str]:
     """Yield the plain members that could confirm a failure. One on a timer cannot."""
     for member_id in node.presence.ids():
         row = None if member_id in node.presence.timer_ids else node.ledger.member(member_id)
-        is_member = row is not None and row.state == "active" and row.role == "member"
-        if is_member and not presence.is_offline(node, row, now):
-            yield member_id
+        if row is None or (row.state, row.role) != ("active", "member"):
+            continue
+        if not presence.is_offline(node, row, now):
+            yield row.host

@@ -172,8 +172,8 @@ class StepDown(APIRequest["StepDownAnswer"], frozen=True, tag="step-down"):
     """Make this primary step down, at an operator's request or on shutdown.
 
     An empty `successor` means the first ready standby. If none is ready, the request fails and the
-    node stays primary. `closing` means that the node's listeners are already closed, so nothing
-    more is written and the final leader heartbeat is signed immediately.
+    node stays primary. `closing` means that the node is shutting down. Unless it is restarting, a
+    key holder then tells the others, and a primary with a ready standby resigns immediately.
     """
 
     operator: Text = ""

@@ -117,6 +117,7 @@ class PeerProbeResult(Body, frozen=True):
     reply counts as a response. `unreached_here` is the peer's report on this node's reachability,
     and `known` lists the alerts that it has sent. `refusal_reason` is the reason of the error.
     `problems` are those that the peer shares with other key holders, or null if it cannot say.
+    `hung_up` means that it closed the connection, as TLS servers do to an expired certificate.
     """
 
     host: Host
@@ -131,6 +132,7 @@ class PeerProbeResult(Body, frozen=True):
     refusal_reason: Text = ""
     problems: HealthProblems | None = None
     slots: SlotReport | None = None
+    hung_up: bool = False
 
 
 class ReportProbeResults(Request, frozen=True, tag="report-sightings"):

@@ -74,6 +74,8 @@ class Reason(StrEnum):
     """The previous request to the peer has not ended yet."""
     PEER_CERTIFICATE_REJECTED = "peer.certificate_rejected"
     """The peer did not accept this node's certificate."""
+    PEER_HUNG_UP = "peer.hung_up"
+    """The peer closed the connection without responding."""
     PEER_IDENTITY_MISMATCH = "peer.identity_mismatch"
     """A peer answered, but its certificate is not that of the expected node."""
     PEER_NOT_KEY_HOLDER = "peer.not_key_holder"

@@ -179,6 +179,8 @@ class KeyHolderRoleReport(Body, frozen=True):
     `doubled` lists key holders from which it sees two alternating `life` values. `visit` shows
     whether members can reach it, and `features` what it provides; older releases omit both, and
     `rules`. `has_root_key` is whether a passphrase opens the root key there, or null if unknown.
+    `hears_others` means that it is in contact with more than one host, and `stopping` that it is
+    shutting down.
     """
 
     host: Host
@@ -198,3 +200,5 @@ class KeyHolderRoleReport(Body, frozen=True):
     features: Annotated[tuple[FeatureReport, ...], Meta(max_length=FEATURES_MAX)] | None = None
     rules: TakeoverRules | None = None
     has_root_key: bool | None = None
+    hears_others: bool = False
+    stopping: bool = False

@@ -19,6 +19,7 @@ from broker.wire.hostname import HOST_LENGTH_MAX, LABEL_LENGTH_MAX
 from broker.wire.mdns_name import is_service_advertising_host
 from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import Reason
 
 HINTS_MAX = 64
 HINT_ADDRESSES_MAX = 4
@@ -148,6 +149,7 @@ def make_probe_result(
         error=format_probe_error(error),
         refusal=error_code,
         refusal_reason=error.reason if error_code and isinstance(error, MeshError) else "",
+        hung_up=isinstance(error, MeshError) and error.reason == Reason.PEER_HUNG_UP,
     )
 
 

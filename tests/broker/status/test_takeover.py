@@ -15,7 +15,8 @@ pytestmark = pytest.mark.long
     ("third", "failover", "mode", "phase"),
     [
         ("online", {}, "automatic", "serving"),
-        ("offline", {}, "unwitnessed", "suspecting"),
+        ("offline", {}, "caretaker", "caretaking"),
+        ("offline", {"lone_pair": "wait"}, "manual", "suspecting"),
         ("online", {"mode": "witnessed", "witnesses": 2}, "unwitnessed", "suspecting"),
         ("online", {"mode": "manual"}, "manual", "suspecting"),
         ("", {}, "caretaker", "caretaking"),

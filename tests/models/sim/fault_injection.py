@@ -1,7 +1,7 @@
 """Fault injection: generate a fault schedule from a seed, run it, then heal the mesh."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from broker.election.inputs import ElectionConfig, ElectionTiming, PersistedElectionState
@@ -9,7 +9,7 @@ from broker.election.phases import Phase
 from tests.models.sim.invariant_oracle import Oracle
 from tests.models.sim.machine import Disk
 from tests.models.sim.node import Node
-from tests.models.sim.simulated_mesh import DEFAULT_RULES, Topology, World
+from tests.models.sim.simulated_mesh import DEFAULT_RULES, SHUTDOWN_MS, Topology, World
 
 CALM_MS = 20_000
 QUIET_MS = 45_000
@@ -27,16 +27,18 @@ class FaultProfile:
         hostile: Whether one member is always compromised.
         measuring: Only collect measurements; do not check invariants.
         mesh_changes: Whether to add `MESH_CHANGES`. Mutants run without, from known seeds.
+        absences: Whether odd seeds add `ABSENCES`, some with nodes that behave as release 0.4.0.
     """
 
     faults: tuple[str, ...] = ()
     hostile: bool = False
     measuring: bool = False
     mesh_changes: bool = False
+    absences: bool = False
 
 
 ALL_FAULTS = FaultProfile()
-WITH_MESH_CHANGES = FaultProfile(mesh_changes=True)
+WITH_MESH_CHANGES = FaultProfile(mesh_changes=True, absences=True)
 
 
 def make_random_topology(rng: Random, *, hostile: bool) -> Topology:
@@ -60,7 +62,15 @@ def run_simulation(seed: int, focus: FaultProfile = ALL_FAULTS) -> World:
         Violation: An invariant does not hold.
     """
     rng = Random(seed ^ 0x5EED)
-    world = World(seed, make_random_topology(rng, hostile=focus.hostile))
+    shape = make_random_topology(rng, hostile=focus.hostile)
+    absence_rng = Random(seed ^ 0xAB5E)  # leaves the other faults of a known seed as they are
+    has_absences = focus.absences and seed % 2 == 1
+    if has_absences and absence_rng.random() < 0.4:
+        count = absence_rng.randrange(1, shape.holders)
+        shape = replace(shape, released=tuple(absence_rng.sample(range(shape.holders), count)))
+    world = World(seed, shape)
+    for fault in absence_rng.choices(ABSENCES, k=4 if has_absences else 0):
+        world.schedule_fault(absence_rng.randrange(CALM_MS, 160_000), fault, world, absence_rng)
     world.oracle.measuring = focus.measuring
     try:
         _run_simulation_phases(world, rng, focus)
@@ -464,6 +474,33 @@ def lose_replies(world: World, rng: Random) -> None:
     world.schedule_fault(until, world.net.set_link_quality, 0.0, 0.0, 40)
 
 
+def clean_stop(world: World, rng: Random) -> None:
+    """Shut a key holder down, and boot it later."""
+    node = _pick_random_key_holder(world, rng)
+    world.shut_down(node)
+    until = _pick_random_future_time(world, rng, SHUTDOWN_MS + 1, 150_000)
+    world.schedule_fault(until, world.restart, node, True)
+
+
+def quick_restart(world: World, rng: Random) -> None:
+    """Restart a key holder, which announces nothing."""
+    node = _pick_random_key_holder(world, rng)
+    world.power_off_node(node)
+    until = _pick_random_future_time(world, rng, 2_000, 10_000)
+    world.schedule_fault(until, world.restart, node, False)
+
+
+def long_absence(world: World, rng: Random) -> None:
+    """Switch off every host but two key holders, possibly until the mesh heals."""
+    staying = rng.sample(world.holders, 2)
+    for node in world.nodes:
+        if node not in staying:
+            world.power_off_node(node)
+            until = _pick_random_future_time(world, rng, 60_000, 400_000)
+            world.schedule_fault(until, world.restart, node, True)
+
+
+ABSENCES: tuple[Fault, ...] = (clean_stop, quick_restart, long_absence)
 MESH_CHANGES: tuple[Fault, ...] = (change_addresses, add_late_member, remove_standby, lose_replies)
 
 FAULTS: tuple[tuple[Fault, int], ...] = (

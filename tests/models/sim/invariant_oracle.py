@@ -50,6 +50,15 @@ class StateReceivedByNode:
         self.alone = False
         self.vouched = False
         self.claimed: tuple[int, str] | None = None
+        self.last_sender = ""
+        self.only_sender_since = 0
+        self.others_away = False
+        self.stopped: dict[str, str] = {}
+
+    def load_attendance(self, stored: PersistedElectionState) -> None:
+        """Go back to what an older disk says about absent hosts."""
+        self.last_sender, self.others_away = stored.sole_peer, bool(stored.sole_peer)
+        self.stopped, self.vouched = dict(stored.stopped), stored.vouched
 
 
 class Oracle:
@@ -92,6 +101,7 @@ class Oracle:
     ) -> None:
         """Roll back the oracle's record for a node that crashed with unsaved election state."""
         memory = self.knowledge[node.host]
+        memory.load_attendance(election_state)
         memory.term = election_state.highest_term
         memory.head = memory.accepted = JournalTermAndSequence(
             election_state.head_term, election_state.head_sequence
@@ -101,7 +111,7 @@ class Oracle:
         """Record a message that is about to reach a node's election."""
         memory = self.knowledge[node.host]
         memory.last_contact_ms = self.world.net.now
-        memory.alone = memory.vouched = False
+        self._record_attendance(memory, observation)
         claim = observation.claim
         term = 0 if claim is None else max(claim.term, claim.highest_term)
         memory.claimed = (claim.term, claim.host) if claim and claim.role == "primary" else None
@@ -115,6 +125,23 @@ class Oracle:
         memory.term = max(memory.term, term)
         if claim is not None and claim.role == "primary" and claim.serving:
             memory.rivals.add((claim.term, claim.host))
+
+    def _record_attendance(self, memory: StateReceivedByNode, observation: PeerObservation) -> None:
+        now, claim = self.world.net.now, observation.claim
+        if observation.sender != memory.last_sender:
+            memory.last_sender, memory.only_sender_since = observation.sender, now
+            memory.others_away = False
+        if claim is None:
+            return
+        memory.alone = memory.vouched = False
+        if claim.hears_others:
+            memory.others_away = False
+        elif now - memory.only_sender_since >= self.world.rules.timing.grace_ms:
+            memory.others_away = True
+        if claim.stopping:
+            memory.stopped[claim.host] = claim.life
+        elif memory.stopped.get(claim.host) != claim.life:
+            memory.stopped.pop(claim.host, None)
 
     def check_invariants_after_message(self, node: "Node") -> None:
         """Check a node's term and known journal head after a message (invariants 1 and 2)."""
@@ -184,16 +211,21 @@ class Oracle:
         if node.write_blocker():
             memory.unblocked_since = world.net.now
         self.owners.add((promotion.term, node.host, node.disk.incarnation))
-        memory.alone = promotion.cause == "silence" and self._is_two_node_mesh(node)
+        is_unwitnessed = self._is_two_node_mesh(node) or self._is_isolated(node)
+        memory.alone = promotion.cause == "silence" and is_unwitnessed
         memory.vouched = promotion.cause == "operator"
         world.log(node, f"promotes from {election.phase}")
+
+    def _is_isolated(self, node: "Node") -> bool:
+        contact_ms = self.knowledge[node.host].last_contact_ms
+        return contact_ms < 0 or self.world.net.now - contact_ms > self.world.rules.timing.grace_ms
 
     def _is_two_node_mesh(self, node: "Node") -> bool:
         """Return whether the node's roster has exactly two nodes."""
         return len(self.world.hosts) - len(self.world.get_revoked_hostnames(node.disk.revoked)) == 2
 
     def _check_standby_may_promote(self, node: "Node", promotion: PromoteEffect) -> None:
-        memory, world, now = self.knowledge[node.host], self.world, self.world.net.now
+        memory, world = self.knowledge[node.host], self.world
         forced = node.election.is_promotion_requested(node.clock()) and world.forced
         ledger = node.disk.ledger
         if memory.head > (ledger.last_term, len(ledger.rows)) and not forced:
@@ -204,8 +236,7 @@ class Oracle:
             self.fail(7, f"{node.host} takes over: {promotion.evidence}, in an older term")
         if promotion.cause != "silence":
             return
-        grace = world.rules.timing.grace_ms
-        if not self._is_two_node_mesh(node) and not 0 <= now - memory.last_contact_ms <= grace:
+        if self._is_isolated(node) and not (self._is_two_node_mesh(node) or memory.others_away):
             self.fail(5, f"{node.host} promotes although it is isolated")
         if world.rules.mode == "manual":
             self.fail(5, f"{node.host} promotes by itself in manual mode")
@@ -233,8 +264,11 @@ class Oracle:
         """Check that no failover replaces a healthy primary that others can reach (invariant 11).
 
         A fault of the standby itself (its link, listener or disk, or a pause) must not cause a
-        failover. A two-node mesh cannot tell the difference, so it is exempt.
+        failover. A two-node mesh cannot tell the difference, so it is exempt. So is a standby
+        that was cut off while all other hosts were away.
         """
+        if self.knowledge[node.host].others_away:
+            return
         world, now = self.world, self.world.net.now
         led = [other for other in world.holders if other.serving and not other.write_blocker()]
         if promotion.cause != "silence" or len(led) != 1 or world.revoked_key_holders:
@@ -326,9 +360,9 @@ class Oracle:
 
         The enrolling primary must not be restricted, for example by caretaker mode.
         """
-        memory, now = self.knowledge[node.host], self.world.net.now
-        lately = 0 <= memory.last_contact_ms >= now - self.world.rules.timing.grace_ms
-        if not lately and not memory.vouched:
+        memory = self.knowledge[node.host]
+        rivals = node.election_inputs().get_key_holders_except(node.host)
+        if self._is_isolated(node) and not (memory.vouched or rivals <= memory.stopped.keys()):
             self.fail(1, f"{node.host} enrolls although it is isolated")
         if memory.alone:
             self.fail(1, f"{node.host} enrolls as a caretaker")
@@ -380,6 +414,7 @@ class Oracle:
         self.exempt_hashes |= gone
         memory.revoked = set(node.disk.revoked)
         election_state = node.disk.election_state
+        memory.load_attendance(election_state)
         memory.term = election_state.highest_term
         memory.head = memory.accepted = JournalTermAndSequence(
             election_state.head_term, election_state.head_sequence

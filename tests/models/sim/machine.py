@@ -18,6 +18,7 @@ from broker.election.standby_progress import StandbyProgressTracker
 from broker.units import Millis, UnixSeconds
 from tests.models.sim.ledger import JournalPosition, SimLedger
 from tests.models.sim.network import Action
+from tests.models.sim.released import NoAttendance
 from tests.models.sim.signed_statements import SignedJournalHead
 
 if TYPE_CHECKING:
@@ -59,6 +60,7 @@ class Machine:
         self.host = world.hosts[index]
         self.member_id = make_member_id_for_index(index)
         self.key_holder = key_holder
+        self.is_released = index in world.topology.released
         self.disk = disk
         self.life = 0
         self.up = self.paused = self.locked = self.destroyed = self.full = False
@@ -77,6 +79,7 @@ class Machine:
         self.polls: dict[int, tuple[tuple[JournalPosition, ...], int]] = {}
         self.pending_handover: tuple[str, int, int] | None = None
         self.followers = StandbyProgressTracker(self.election_config.timing.grace_ms, Millis(0))
+        self.stopping = False
         self.beats_signed = 0
         self.ticks = 0
         self.poll_until = 0
@@ -123,6 +126,9 @@ class Machine:
         self.election = Election(
             self.host, self.election_config, disk.election_state, self.clock(), downtime_ms
         )
+        if self.is_released:
+            timing = self.election_config.timing
+            self.election.attendance = NoAttendance(timing, disk.election_state, self.clock())
         self.followers = StandbyProgressTracker(self.election_config.timing.grace_ms, self.clock())
         self.backlog.clear()
 
@@ -148,6 +154,7 @@ class Machine:
         version = JournalTermAndSequence(book.last_term, len(book.rows))
         refused = self.clock() - self.refused_ms < self.election_config.timing.grace_ms
         unready = "locked" if self.locked else self.unready or ("disk" if refused else "")
+        unready = unready or ("stopping" if self.stopping else "")
         known, out = self._cached_inputs, self.disk.revoked
         if known is None or known.version != version or known.unready != unready:
             world = self.world

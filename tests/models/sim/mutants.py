@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace as with_other
 
 import broker.election.election as election_module
+from broker.election import verdict
 from broker.election.election import Election
 from broker.election.inputs import (
     ElectionInputs,
@@ -120,7 +121,7 @@ def _skip_replication_lag_check(patch: Patch) -> None:
 
 
 def _skip_isolation_check(patch: Patch) -> None:
-    patch(election_module, "explain_why_takeover_is_unjustified", lambda *_args: "")
+    patch(verdict, "_explain_missing_witnesses", lambda *_args: "")
 
 
 def _let_isolated_primary_enroll(patch: Patch) -> None:

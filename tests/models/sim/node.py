@@ -143,6 +143,10 @@ class Node(Machine):
             promotable=standby and not reason,
             reason=reason,
             called=election.is_promotion_requested(self.clock()),
+            life=str(self.life),
+            hears_others=not self.is_released
+            and election.contacts.hears_several_hosts(self.clock()),
+            stopping=self.stopping,
         )
 
     # Probes between key holders, heartbeats of members.
@@ -502,6 +506,17 @@ class Node(Machine):
             )
 
     # Planned handover.
+
+    def prepare_for_shutdown(self) -> None:
+        """Resign if a standby seems ready, and tell the other key holders."""
+        self.stopping = not self.is_released
+        contacts, now = self.election.contacts, self.clock()
+        heard = contacts.list_recently_contacted_hosts(now) & set(self.world.holder_hosts)
+        ready = [host for host in heard if not contacts.reported_unable_to_take_over(host, now)]
+        if ready and not self.write_blocker():
+            beat = self.sign_leader_heartbeat(left=True, successor=min(ready))
+            self._on_phase_changed(self.election.step_down_voluntarily(beat, now))
+        self.probe()
 
     def begin_handover(self, successor: str) -> None:
         """Write the demotion journal entry and start waiting for the successor to replicate it."""

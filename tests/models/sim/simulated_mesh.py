@@ -29,6 +29,7 @@ from tests.models.sim.workload import Workload
 
 NAMES = "abcdefgh"
 LOG_LINES = 4_000
+SHUTDOWN_MS = 2_000
 NOWHERE = NodeEndpoint("nowhere", (), 0, 0, "nowhere")
 
 
@@ -42,6 +43,7 @@ class Topology:
         rules: The election settings.
         hostile: Whether one member is compromised.
         first: The index of the key holder that starts as primary.
+        released: The indexes of the nodes that behave as release 0.4.0.
     """
 
     holders: int
@@ -49,6 +51,7 @@ class Topology:
     rules: ElectionConfig
     hostile: bool = False
     first: int = 0
+    released: tuple[int, ...] = ()
 
 
 @dataclass
@@ -228,6 +231,14 @@ class World:
             self.log(node, "crash")
             node.crash()
 
+    def shut_down(self, node: Node) -> None:
+        """Stop a node cleanly, which takes `SHUTDOWN_MS`."""
+        if node.is_running:
+            self.log(node, "shuts down")
+            if node.key_holder:
+                node.prepare_for_shutdown()
+            self.schedule_fault(self.net.now + SHUTDOWN_MS, self.power_off_node, node)
+
     def restart(self, node: Node, rebooted: bool) -> None:  # noqa: FBT001 (an event's argument)
         """Start a dead node again."""
         if not node.up and not node.destroyed:
@@ -338,6 +349,8 @@ class World:
         self.era += 1
         self.crash_odds = 0.0
         for node in self.nodes:
+            if node.stopping:
+                self.power_off_node(node)
             self.restart(node, rebooted=True)
             self.resume_node(node)
             node.unready = ""

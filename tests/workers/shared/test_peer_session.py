@@ -258,8 +258,9 @@ def test_connection_closed_without_response_suggests_revocation(
 ) -> None:
     """Some servers close the connection before their TLS alert is sent."""
     fake_primary.table["GET", "/v1/whoami"] = lambda _: None
-    with pytest.raises(PeerUnreachableError, match=r"closed the connection .* revoked"):
+    with pytest.raises(PeerUnreachableError, match=r"closed the connection .* revoked") as caught:
         call_whoami(mtls_session, fake_primary.endpoint())
+    assert caught.value.reason == Reason.PEER_HUNG_UP
 
 
 def test_call_without_a_certificate_raises_before_connecting(

@@ -39,6 +39,7 @@ CERTIFICATE_REJECTED = (
 )
 CERTIFICATE_REJECTED_HINT = "run `certmesh doctor` on this host"
 IDENTITY_MISMATCH = "answered, but not as the host it should be"
+HUNG_UP = "closed the connection without responding"
 _VALIDITY_ERRORS = (
     (
         "not yet valid",
@@ -247,6 +248,8 @@ def send_to_first_reachable_url(
             failures.append(f"{_get_url_host_and_port(url)} {description}")
             if description == IDENTITY_MISMATCH:
                 reason = reasons.Reason.PEER_IDENTITY_MISMATCH
+            elif description.startswith(HUNG_UP):
+                reason = reason or Reason.PEER_HUNG_UP
         except (HTTPError, ValueError) as error:  # raised by urllib3 for a malformed response
             failures.append(
                 f"{_get_url_host_and_port(url)} sent a malformed response ({type(error).__name__})"
@@ -364,7 +367,7 @@ def describe_request_error(error: requests.RequestException, request: OutboundRe
         possible_cause = (
             f" (perhaps {CERTIFICATE_REJECTED})" if request.uses_client_certificate else ""
         )
-        return f"closed the connection without responding{possible_cause}"
+        return f"{HUNG_UP}{possible_cause}"
     cause = _OS_ERROR.search(text)
     return f"failed: {cause[1] if cause else text[-160:]}"
 

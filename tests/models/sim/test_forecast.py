@@ -1,0 +1,59 @@
+"""Each key holder's forecast comes true, whichever hosts are switched off."""
+
+from functools import cache
+from itertools import product
+
+import pytest
+from msgspec.structs import replace
+
+from broker.election.phases import Phase
+from tests.models.sim.node import Node
+from tests.models.sim.simulated_mesh import DEFAULT_RULES, Topology, World
+
+OUTCOMES = {
+    "automatic": Phase.SERVING,
+    "caretaker": Phase.CARETAKING,
+    "manual": Phase.SUSPECTING,
+    "unwitnessed": Phase.SUSPECTING,
+}
+
+
+def forecast(node: Node) -> str:
+    online = {node.host, *node.election.contacts.list_recently_contacted_hosts(node.clock())}
+    return node.election.forecast(node.election_config, node.election_inputs(), "b", online)
+
+
+@cache
+def fail_primary(shape: Topology, absent: int) -> Phase:
+    """Check the forecasts while the last `absent` hosts are off, and return the standby's phase."""
+    world = World(absent, shape)
+    world.process_events_until(20_000)
+    for node in world.nodes[len(world.nodes) - absent :]:
+        world.shut_down(node)
+    world.process_events_until(70_000)
+    (mode,) = {forecast(node) for node in world.holders if node.up and not node.is_released}
+    world.power_off_node(world.by_host["a"])
+    world.process_events_until(70_000 + 45_000)
+    phase = world.by_host["b"].election.phase
+    assert phase is OUTCOMES[mode], (shape, absent)
+    return phase
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mode", "lone_pair"),
+    [
+        ("automatic", "caretaker"),
+        ("automatic", "wait"),
+        ("witnessed", "take-over"),
+        ("manual", "caretaker"),
+    ],
+)
+def test_forecast_holds_and_absent_hosts_change_nothing(mode: str, lone_pair: str) -> None:
+    rules = replace(DEFAULT_RULES, mode=mode, lone_pair=lone_pair, witnesses=2)
+    for holders, members, released in product((2, 3), range(3), ((), (0,))):
+        shape = Topology(holders, members, rules, released=released)
+        for absent in range(holders + members - 1):
+            left = holders + members - absent
+            smaller = Topology(min(holders, left), max(0, left - holders), rules)
+            assert fail_primary(shape, absent) is fail_primary(smaller, 0), (shape, absent)
