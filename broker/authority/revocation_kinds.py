@@ -17,8 +17,10 @@ from broker.display.formatting import short_id
 from broker.ledger.inventory import GUEST_KINDS, CertificateFilter
 from broker.ledger.ledger import Ledger
 from broker.node.logic.revocations import (
+    HOST_CERTIFICATE_KIND,
     MEMBER_KIND,
     get_list_limit,
+    make_host_certificate_id,
     make_key,
     parse_revocation_key_expiry,
 )
@@ -59,6 +61,14 @@ def _plan_for_member(ledger: Ledger, member_id: str, reason: str) -> Reapplicati
         return None
     fact = facts.MemberRevoked(member_id, member.host, reason)
     return Reapplication(fact, f"host {member.host}")
+
+
+def _list_host_certificate_ids(ledger: Ledger, limit: int) -> list[str]:
+    return [make_host_certificate_id(*row) for row in ledger.list_revoked_host_serials(limit)]
+
+
+def _plan_for_host_certificate(_ledger: Ledger, _identifier: str, _reason: str) -> None:
+    """Only remember it: a restored ledger may take it for the certificate that its host uses."""
 
 
 def _plan_for_guest(ledger: Ledger, guest_id: str, reason: str) -> Reapplication | None:
@@ -193,6 +203,7 @@ def _plan_for_kit(_ledger: Ledger, _recovery_key: str, _reason: str) -> None:
 
 KINDS: Mapping[str, RevocationKind] = {
     MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_for_member),
+    HOST_CERTIFICATE_KIND: RevocationKind(_list_host_certificate_ids, _plan_for_host_certificate),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_for_guest),
     "name": RevocationKind(_list_guest_name_removal_ids, _plan_reapplying_guest_name_removal),
     ACCOUNT_KIND: RevocationKind(

@@ -46,6 +46,7 @@ _ADVICE = {
 }
 _RECOVERY_EVENTS = {
     revocations.MEMBER_KIND: ("member.revoked",),
+    revocations.HOST_CERTIFICATE_KIND: ("certificate.revoked",),
     "guest": ("guest.revoked",),
     "name": ("guest.changed",),
     "person": ("login.blocked",),
@@ -65,6 +66,7 @@ NOUNS = {
     revocations.SERIALS_LIST: "certificates",
     revocations.OUTGROWN_LIST: "certificates of renamed hosts",
     revocations.MEMBER_KIND: "hosts",
+    revocations.HOST_CERTIFICATE_KIND: "former certificates of hosts",
     "guest": "devices and services",
     "name": "names of devices and services",
     "account": "ACME accounts",

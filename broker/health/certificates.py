@@ -1,11 +1,14 @@
 """The problems of host certificates. The primary judges all hosts, and every node its own."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
+
+from msgspec.structs import replace
 
 from broker.authority import expiry_dates
 from broker.display import thresholds
 from broker.display.formatting import format_rfc3339
+from broker.errors import NotAMemberError, RevokedError
 from broker.health import deployments
 from broker.health.finding import (
     Finding,
@@ -17,9 +20,12 @@ from broker.health.finding import (
 )
 from broker.health.state import HealthState
 from broker.ledger.rows import CertificateRow, MemberRow
-from broker.renewal import local_retry
+from broker.node import absence
+from broker.policy import expired_grace
+from broker.renewal import local_retry, old_key
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.units import BACKDATE_S, DAY_S, UnixSeconds
+from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
 from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import Problem
@@ -28,9 +34,16 @@ from broker.wire.problems import ProblemCode as Code
 HOSTS_MAX = 64
 EXPIRY_STEPS_S = (30 * DAY_S, 14 * DAY_S, 7 * DAY_S, DAY_S)
 SHORT_VALIDITY_S = 7 * DAY_S
+SCANNED_MAX = 512
+"""Hosts read from each index, so that those that are merely switched off hide no others."""
 GRACE_HINT_THRESHOLD = 2
-"""With this many expired hosts, suggest a grace period instead of re-enrolling each one."""
+"""With this many expired hosts, also suggest one grace period that covers them all."""
 _DEPLOYMENT_EVENTS: dict[str, NoticeEvent] = {"failed": "hook.failed", "stale": "served.mismatch"}
+_PEER_WORKERS = (Service.FAILOVER, Service.HEARTBEAT, Service.RENEWAL, Service.ROSTER_SYNC)
+_OF_PEERS = frozenset({Code.CRL_EXPIRING, Code.PRIMARY_UNREACHABLE, Code.STANDBY_SILENT})
+_OF_RENEWALS = frozenset(
+    {Code.OUTAGE_BUDGET_NOT_MET, Code.SERVICE_EXPIRED, Code.SERVICE_FAILED, Code.SSH_HOST_SETUP}
+)
 
 
 def iter_suspects(health: HealthState, now: UnixSeconds) -> Iterator[MemberListEntry]:
@@ -45,13 +58,37 @@ def iter_suspects(health: HealthState, now: UnixSeconds) -> Iterator[MemberListE
 def _iter_suspect_rows(
     health: HealthState, now: UnixSeconds
 ) -> Iterator[tuple[MemberRow, CertificateRow | None]]:
-    yield from health.ledger.list_members_expiring_before(now + 1, HOSTS_MAX)
-    yield from health.ledger.list_members_with_renewal_problems(HOSTS_MAX)
-    yield from health.ledger.members_due_for_renewal(now, HOSTS_MAX)
     soon = UnixSeconds(now + expiry_dates.CRL_WARNING_S)
-    for member_id in islice(health.node.presence.iter_members_with_expiring_crl(soon), HOSTS_MAX):
-        if rows := _find_rows(health, member_id):
-            yield rows
+    by_crl = islice(health.node.presence.iter_members_with_expiring_crl(soon), SCANNED_MAX)
+    indexes: tuple[Iterable[tuple[MemberRow, CertificateRow | None]], ...] = (
+        health.ledger.list_members_expiring_before(now + 1, SCANNED_MAX),
+        health.ledger.list_members_with_renewal_problems(SCANNED_MAX),
+        health.ledger.members_due_for_renewal(now, SCANNED_MAX),
+        filter(None, (_find_rows(health, member_id) for member_id in by_crl)),
+    )
+    for index in indexes:
+        unexcused = (rows for rows in index if not _is_excused(health, rows[0].member_id, now))
+        yield from islice(unexcused, HOSTS_MAX)
+
+
+def _is_excused(health: HealthState, member_id: str, now: UnixSeconds) -> bool:
+    """Return whether a host is off, is not missed, and will renew by itself when it starts."""
+    if not absence.can_renew_later(health.node, member_id, now):
+        return False
+    row = health.ledger.member(member_id)
+    has_failed = row is not None and row.served in _DEPLOYMENT_EVENTS
+    return not has_failed and _has_trusted_key(health, member_id)
+
+
+def _has_trusted_key(health: HealthState, member_id: str) -> bool:
+    row, certificate = _find_rows(health, member_id) or (None, None)
+    if row is None or certificate is None:
+        return False
+    try:
+        old_key.require_trusted(health.renewal, row, certificate)
+    except (NotAMemberError, RevokedError):
+        return False
+    return True
 
 
 def _find_rows(
@@ -68,11 +105,44 @@ def iter_of_host(
     health: HealthState, member: MemberListEntry, now: UnixSeconds
 ) -> Iterator[Finding]:
     """On the primary, yield the problems of an active host, based on its last report."""
+    if _is_excused(health, member.member_id, now):
+        return
+    mesh = health.node.get_mesh_row()
+    has_grace = mesh is not None and mesh.policy.expired_grace_s > 0
+    is_working = not member.offline and member.served not in _DEPLOYMENT_EVENTS
+    may_catch_up = has_grace and is_working and not member.last_error
+    for finding in _iter_reported(health, member, now):
+        yield _delay_alerts(health, finding) if may_catch_up else finding
+
+
+def _delay_alerts(health: HealthState, finding: Finding) -> Finding:
+    """Give a host that may have only just started the time to renew."""
+    delay_ms = health.settings.health.grace.ms
+    return replace(finding, notices=tuple(n._replace(delay_ms=delay_ms) for n in finding.notices))
+
+
+def _describe_expired(health: HealthState, member: MemberListEntry, now: UnixSeconds) -> Finding:
+    host, mesh = member.host, health.node.get_mesh_row()
+    entry = deployments.describe_host(member, now)
+    hint, overdue_s = entry.hint, now - (member.serving_until or now)
+    rejoin = f"certmesh invite create {host} --rejoin"
+    if mesh is not None and host != health.node.host:
+        if not _has_trusted_key(health, member.member_id):
+            hint = rejoin
+        elif not expired_grace.covers(mesh.policy, overdue_s):
+            hint = expired_grace.suggest_command(mesh.policy, overdue_s) or rejoin
+    text, notices = f"{entry.problem}: {hint}", _alert_expiry(member, now)
+    return Finding(Code.MEMBER_EXPIRED, text, host, remedy=hint, notices=notices)
+
+
+def _iter_reported(
+    health: HealthState, member: MemberListEntry, now: UnixSeconds
+) -> Iterator[Finding]:
     host, entry = member.host, deployments.describe_host(member, now)
     failed = _alert_failure(health, member, member.last_error)
     expiry = _alert_expiry(member, now)
     if entry.state == "expired":
-        yield Finding(Code.MEMBER_EXPIRED, entry.warning, host, remedy=entry.hint, notices=expiry)
+        yield _describe_expired(health, member, now)
         return
     if entry.problem:
         notices = (_alert_deployment(health, member), *failed, *expiry)
@@ -108,12 +178,14 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     notices: dict[str, tuple[Notice, ...]] = {
         Code.CERTIFICATE_EXPIRED: expiry,
         Code.CERTIFICATE_NOT_DEPLOYED: (_alert_deployment(health, own), *failed, *expiry),
+        Code.CERTIFICATE_NOT_YET_VALID: failed,
         Code.CERTIFICATE_RENEWAL_FAILING: failed,
     }
     found = list(iter_own_files(health, now))
     if expiry and not found and health.node.role != "primary":
         yield _describe_overdue(own.host, expiry)
-    if failure and failure != health.node.own_certificate.detail:
+    is_shut_out = local_retry.must_sign_with_old_key(health.renewal, now)
+    if failure and failure != health.node.own_certificate.detail and not is_shut_out:
         text = f"renewal of this host's certificate is failing: {failure}"
         found.append(Problem(Code.CERTIFICATE_RENEWAL_FAILING, text))
     for problem in found:
@@ -124,6 +196,19 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     if crl := expiry_dates.format_crl_expiry_warning(crl_until, now):
         failed = _alert_failure(health, own, failure or f"its {crl}")
         yield Finding(Code.CRL_EXPIRING, f"this host's {crl}: certmesh doctor", notices=failed)
+
+
+def drop_effects_of_expiry(health: HealthState, found: list[Problem]) -> list[Problem]:
+    """Leave out what follows from peers rejecting this host's expired certificate."""
+    if health.node.role == "primary" or all(p.code != Code.CERTIFICATE_EXPIRED for p in found):
+        return found
+    return [problem for problem in found if not _needs_peers(problem, health.node.host)]
+
+
+def _needs_peers(problem: Problem, host: str) -> bool:
+    if problem.code == Code.PROCESS_ERROR:
+        return problem.subject.startswith(_PEER_WORKERS)
+    return problem.code in _OF_PEERS or (problem.code in _OF_RENEWALS and problem.subject == host)
 
 
 def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
@@ -183,13 +268,12 @@ def iter_grace_advice(health: HealthState, now: UnixSeconds) -> Iterator[Problem
     if mesh is None or len(expiry_times) < GRACE_HINT_THRESHOLD:
         return
     longest_s = now - min(expiry_times)
-    if mesh.policy.expired_grace_s <= longest_s:
-        days = longest_s // DAY_S + 1
+    command = expired_grace.suggest_command(mesh.policy, longest_s)
+    if command and not expired_grace.covers(mesh.policy, longest_s):
         yield Problem(
             Code.MEMBER_GRACE_NEEDED,
             f"{len(expiry_times)} hosts have expired and cannot renew; "
-            "to let them renew automatically: "
-            f"certmesh ca policy set expired_grace={days}d",
+            f"to let them renew automatically: {command}",
         )
 
 
@@ -249,6 +333,8 @@ def judge_recovery(
     events = {notice.event for notice in notices if not notice.delay_ms}
     if member is None or member.renew_at is None or events & {event, "member.expired"}:
         return "open"
+    if not events and _alert_expiry(member, now):  # delayed or excused, but not renewed
+        return "open" if notices else "obsolete"
     is_behind = member.served_serial not in {"", member.serial}
     if event == "renewal.failed" and (is_behind or member.renew_at <= now):
         return "open"

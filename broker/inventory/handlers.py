@@ -145,7 +145,8 @@ def revoke_certificate(
         same_key = _list_other_certificates_of_key(ledger, row, caller.now)
     elif row.revoked_at is not None:
         raise ConflictError(f"certificate {row.serial} is already revoked", already=True)
-    elif row.not_after < caller.now:
+    elif row.not_after < caller.now and row.kind is not HolderKind.MEMBER:
+        # Only a host's key can renew after expiry.
         raise ConflictError(f"certificate {row.serial} has already expired", already=True)
     facts = [
         revocation.build_certificate_record(ledger, row, reason),

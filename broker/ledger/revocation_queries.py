@@ -15,6 +15,11 @@ _ACCOUNTS = """SELECT a.account_id FROM acme_accounts a WHERE a.ended <> 0
     ORDER BY coalesce((SELECT max(h.sequence) FROM holder_changes h
         WHERE h.holder_id = a.account_id), a.sequence) DESC LIMIT ?"""
 _MEMBERS = "SELECT member_id FROM revocations ORDER BY sequence DESC LIMIT ?"
+# A host may have been renamed and its certificate pruned, so this selects by excluding people.
+_HOST_SERIALS = """SELECT serial, not_after FROM revoked_serials WHERE holder <> ''
+    AND (holder NOT IN (SELECT label FROM login_certificates)
+        OR holder IN (SELECT host FROM members))
+    ORDER BY sequence DESC LIMIT ?"""
 _KEYS = "SELECT key_hash FROM compromised_keys ORDER BY revoked_at DESC, key_hash LIMIT ?"
 _NAMES = """SELECT guest_id, name, at FROM guest_name_changes WHERE removed = 1
     ORDER BY at DESC, guest_id, name LIMIT ?"""
@@ -44,6 +49,10 @@ class RevocationQueries(Store):
     def list_revoked_member_ids(self, limit: int) -> list[str]:
         return self._fetch_ids(_MEMBERS, limit)
 
+    def list_revoked_host_serials(self, limit: int) -> list[tuple[str, int]]:
+        """Return (serial, expiry) of individually revoked certificates that may be a host's."""
+        return [(row[0], row[1]) for row in self._fetch_all(_HOST_SERIALS, (limit,))]
+
     def list_compromised_key_hashes(self, limit: int) -> list[str]:
         return self._fetch_ids(_KEYS, limit)
 
@@ -69,6 +78,11 @@ class RevocationQueries(Store):
         """Return the term that began with the last restore or rollback, or 0."""
         row = self._fetch_one("SELECT max(stamp) FROM promotions WHERE recovered_at > 0")
         return int(row[0].split()[0]) if row and row[0] else 0
+
+    def list_policy_changes_since(self, term: int) -> list[bytes]:
+        """Return the payloads of the policy changes in this term and later ones."""
+        statement = "SELECT payload FROM journal WHERE event = 'policy.changed' AND term >= ?"
+        return [bytes(row[0]) for row in self._fetch_all(statement, (term,))]
 
     def get_last_term_as_primary(self, member_id: str) -> int:
         """Return the last term that a member led, or 0. The first member led term 1."""

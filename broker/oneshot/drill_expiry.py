@@ -17,6 +17,7 @@ from broker.errors import CertificateExpiredError, KeyRejectedError, MeshError, 
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node.deployments import load_saved_reports
 from broker.oneshot.drill_failover import CheckResult, FailoverDrill, run_drill
+from broker.policy import expired_grace
 from broker.policy.rules import find_disallowed_sans
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
@@ -124,8 +125,8 @@ class RenewalAtExpiryDrill(FailoverDrill):
 
     def _check_expired_certs_can_be_renewed(self) -> CheckResult:
         """Warn if the policy has no grace period for renewing already expired certificates."""
-        grace_s = self._get_mesh_row_or_raise().policy.expired_grace_s
-        if grace_s:
+        policy = self._get_mesh_row_or_raise().policy
+        if grace_s := policy.expired_grace_s:
             return CheckResult(
                 "ok",
                 "a host whose certificate has expired can still renew with its "
@@ -134,8 +135,8 @@ class RenewalAtExpiryDrill(FailoverDrill):
         return CheckResult(
             "warn",
             "a host that is offline when its certificate expires must be re-enrolled manually",
-            "re-enroll it: certmesh invite create HOST --rejoin; or allow late renewals now: "
-            "certmesh ca policy set expired_grace=7d",
+            f"allow late renewals: {expired_grace.suggest_command(policy, 0)}; "
+            "or re-enroll it: certmesh invite create HOST --rejoin",
         )
 
     def _iter_members_with_certificates(self) -> Iterator[tuple[MemberRow, CertificateRow]]:

@@ -14,6 +14,7 @@ requires a CA.
 import shlex
 
 from broker.display import duration
+from broker.policy import expired_grace
 from broker.policy.renewal_schedule import PULL_DELAY_FRACTION
 from broker.units import UnixSeconds
 from broker.wire.expiry_dates import CRL_PARTS
@@ -170,9 +171,11 @@ def _suggest_fix_for_first_expiring_member(
 def _suggest_fix_for_expired_member(
     policy: Policy, member: MemberListEntry, now: UnixSeconds
 ) -> str:
-    host, until, grace_s = member.host, member.survives_until, policy.expired_grace_s
-    if grace_s and until is not None and now <= until + grace_s:
+    host, until = member.host, member.survives_until
+    if until is not None and expired_grace.covers(policy, now - until):
         return f"start the host, which can still renew; or run: certmesh host revoke {host}"
+    if until is not None and (command := expired_grace.suggest_command(policy, now - until)):
+        return f"{command}, then start the host; or run: certmesh host revoke {host}"
     return (
         f"certmesh invite create {host} --rejoin, then on that host run: certmesh join; or run: "
         f"certmesh host revoke {host}"

@@ -33,7 +33,7 @@ from broker.wire import hostname
 from broker.wire.approval import WITHIN_POLICY_NOTE
 from broker.wire.policy import PATTERNS_MAX, Policy, PolicyPatch, normalize_crl_url
 from broker.wire.problems import Problem, ProblemCode
-from broker.wire.profiles import PROFILES
+from broker.wire.profiles import INITIAL_GRACE_S, PROFILES
 from broker.wire.reasons import Reason
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -385,7 +385,7 @@ def list_risky_policy_warnings(
                 f"({format_duration_floor(policy.leaf_lifetime_s)}): certmesh ca renew",
             )
         )
-    if policy.expired_grace_s > policy.leaf_lifetime_s:
+    if policy.expired_grace_s > max(policy.leaf_lifetime_s, INITIAL_GRACE_S[policy.profile]):
         warnings.append(
             Problem(
                 ProblemCode.POLICY_LONG_GRACE,

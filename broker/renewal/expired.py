@@ -23,12 +23,11 @@ from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.chain import (
     convert_to_utc_datetime,
     get_p256_public_key,
-    get_subject_key_identifier,
     parse_der_certificate,
-    was_leaf_issued_by_key_id,
 )
 from broker.pki.csr import parse_csr
-from broker.renewal.authorization import get_member_newest_and_served_serials
+from broker.policy import expired_grace
+from broker.renewal import old_key
 from broker.renewal.handlers import renew_on_member_request
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName
@@ -57,7 +56,8 @@ def renew_expired_certificate(
         BadCredentialError: The request is not signed by the certificate's key.
         RevokedError: The member or the certificate was revoked, or the member left.
         RenewalNotDueError: The certificate is still valid, so the mesh port must be used.
-        CertificateExpiredError: The grace period has passed, or the policy allows none.
+        CertificateExpiredError: The grace period has passed, the policy allows none, or a restore
+            may have lost the member's revocation.
     """
     mesh = renewal.node.require_active_primary_role()
     renewal.authority.get_unlocked_issuer_or_raise()
@@ -68,8 +68,9 @@ def renew_expired_certificate(
         _audit_failed_key_possession_proof(renewal, batch, caller, request, error)
         raise
     try:
-        _reject_revoked_or_superseded_cert(renewal, member, certificate)
+        old_key.require_trusted(renewal, member, certificate)
         _check_grace_period(mesh, caller, member, certificate)
+        old_key.require_revocations_known(renewal, mesh.policy, certificate, caller.now)
     except errors.MeshError as error:
         if error.code is not errors.ErrorCode.RENEWAL_NOT_DUE:
             peer = AuthenticatedPeer(
@@ -114,41 +115,9 @@ def _verify_key_possession(
     except InvalidSignature:
         raise errors.BadCredentialError(
             "the request is not signed by the key of the expired certificate",
-            hint=_format_rejoin_instructions(record[0].host),
+            hint=old_key.format_rejoin_hint(record[0].host),
         ) from None
     return record
-
-
-def _reject_revoked_or_superseded_cert(
-    renewal: RenewalState, member: MemberRow, certificate: CertificateRow
-) -> None:
-    """Reject a certificate that is revoked, superseded, or issued by a retired CA."""
-    hint = _format_rejoin_instructions(member.host)
-    if member.state != "active" or certificate.state == "revoked":
-        raise errors.RevokedError(f"{member.host} was revoked or has left", hint=hint)
-    # The DER comes from the roster, so its authority key identifier can be trusted.
-    if not any(
-        was_leaf_issued_by_key_id(certificate.certificate, get_subject_key_identifier(der))
-        for der in _get_active_issuing_certificates(renewal)
-    ):
-        raise errors.NotAMemberError(
-            f"the certificate of {member.host} was issued by a CA that has been replaced", hint=hint
-        )
-    if certificate.serial not in get_member_newest_and_served_serials(renewal, member):
-        raise errors.NotAMemberError(
-            f"this certificate of {member.host} has been superseded by newer ones",
-            hint=f"if its disk was restored, rejoin; {hint}",
-        )
-
-
-def _get_active_issuing_certificates(renewal: RenewalState) -> set[bytes]:
-    """Return the active issuing certificates: the current one and, during a rollover, the other.
-
-    The newest bundle is not consulted, because it may predate the end of a rollover.
-    """
-    rollover = renewal.node.rollover()
-    both = {rollover.issuing, rollover.retiring_issuing} if rollover is not None else set()
-    return {renewal.authority.get_unlocked_issuer_or_raise().issuing_der, *both} - {b""}
 
 
 def _check_grace_period(
@@ -169,19 +138,18 @@ def _check_grace_period(
             f"{_format_utc(caller.now)}",
             hint="renew over the mesh port; if the host sees it as expired, its clock is wrong",
         )
-    if not grace_s:
-        raise errors.CertificateExpiredError(
-            f"the certificate of {member.host} expired at {expiry}, and this mesh does not allow "
-            "renewal after expiry (expired_grace 0s)",
-            hint=_format_rejoin_instructions(member.host),
-        )
-    if overdue_s > grace_s:
-        # Use timestamps, not durations, so that repeated errors are identical and reported once.
-        raise errors.CertificateExpiredError(
-            f"the certificate of {member.host} expired at {expiry}, and the grace period for "
-            f"renewal ended at {_format_utc(certificate.not_after + grace_s)} (expired_grace)",
-            hint=_format_rejoin_instructions(member.host),
-        )
+    if expired_grace.covers(mesh.policy, overdue_s):
+        return
+    # Use timestamps, not durations, so that repeated errors are identical and reported once.
+    if grace_s:
+        ended = _format_utc(certificate.not_after + grace_s)
+        reason = f"the grace period for renewal ended at {ended} (expired_grace)"
+    else:
+        reason = "this mesh does not allow renewal after expiry (expired_grace 0s)"
+    raise errors.CertificateExpiredError(
+        f"the certificate of {member.host} expired at {expiry}, and {reason}",
+        hint=old_key.suggest_remedy(mesh.policy, member.host, overdue_s),
+    )
 
 
 def _reject_csr_for_old_host_name(member: MemberRow, csr: bytes) -> None:
@@ -190,19 +158,12 @@ def _reject_csr_for_old_host_name(member: MemberRow, csr: bytes) -> None:
     if name and name != member.host and name not in member.sans:
         raise errors.ConflictError(
             f"the CSR is for {name!r}, but that host is now named {member.host}",
-            hint=_format_rejoin_instructions(member.host),
+            hint=old_key.format_rejoin_hint(member.host),
         )
 
 
 def _format_utc(at: int) -> str:
     return convert_to_utc_datetime(at).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
-def _format_rejoin_instructions(host: str) -> str:
-    return (
-        f"on the CA: certmesh invite create {host} --rejoin; on this host: "
-        f"{peer_auth.REMOTE_REJOIN_HINT}"
-    )
 
 
 def _audit_failed_key_possession_proof(

@@ -187,10 +187,10 @@ def describe_certificate_recovery(renewal: RenewalState, now: UnixSeconds) -> st
     if not renewal.node.own_certificate.present:
         return REJOIN_HINT.format(host=renewal.node.host)
     if renewal.own_failure:
-        return "renewal with its old key failed (see below) and will be retried"
+        return f"renewal with its old key failed and will be retried: {renewal.own_failure}"
     if renewal.node.own_certificate.is_not_yet_valid(now):
         return "it will renew with its old key"
-    return "it will renew with its old key if the policy sets expired_grace"
+    return "it is asking the CA to renew it with its old key"
 
 
 def request_renewal(renewal: RenewalState, batch: Batch, serial: str) -> None:

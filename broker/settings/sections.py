@@ -75,13 +75,17 @@ class CASettings(validation.SettingsSection, frozen=True):
     kdf_passes: Annotated[int, Meta(ge=1)] = 3
 
 
+GRACE_OF_PROFILE = Duration.parse("365d")
+"""An unset `expired_grace`. Compare by identity, because an explicit "365d" is equal to it."""
+
+
 class PolicySettings(validation.SettingsSection, frozen=True):
     """`[policy]`: the initial mesh policy. After init, use `certmesh ca policy set`."""
 
     leaf_lifetime: Duration = Duration.parse("30d")
     renew_at: Fraction = 0.667
     outage_budget: Duration = Duration.parse("7d")
-    expired_grace: Duration = Duration.parse("0s")
+    expired_grace: Duration = GRACE_OF_PROFILE
     wildcards: bool = False
     names: tuple[str, ...] = DEFAULT_NAMES
     networks: tuple[str, ...] = DEFAULT_NETWORKS

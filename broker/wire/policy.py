@@ -24,7 +24,8 @@ PATTERNS_MAX = 64
 Patterns = Annotated[tuple[Text, ...], Meta(max_length=PATTERNS_MAX)]
 Fraction = Annotated[float, Meta(gt=0.0, lt=1.0)]
 LifetimeS = Annotated[int, Meta(ge=1, le=366 * 86_400)]
-GraceS = Annotated[int, Meta(ge=0, le=366 * 86_400)]
+GRACE_S_MAX = 366 * 86_400
+GraceS = Annotated[int, Meta(ge=0, le=GRACE_S_MAX)]
 
 CRL_URL_LENGTH_MAX = 200
 PORT_MAX = 65_535

@@ -35,6 +35,13 @@ PROFILES: dict[str, ProfileDefaults] = {
     )
 }
 
+INITIAL_GRACE_S: dict[Profile, int] = {
+    "just-me": 365 * 86_400,
+    "my-team": 365 * 86_400,
+    "my-organization": 0,
+}
+"""The `expired_grace` of a new mesh. A later change of profile leaves it alone."""
+
 PROFILE_ALIASES: dict[str, Profile] = {
     "solo": "just-me",
     "team": "my-team",

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.wire.base import Body
+from broker.wire.policy import GRACE_S_MAX
 from broker.wire.revocation_reports import RevocationProof
 from broker.wire.roster import TrustBundleContents
 from broker.wire.signed_statements import JournalHeadPosition
@@ -36,6 +37,8 @@ PROOFS_MAX = 8
 EXPIRY_MARGIN_S = 300
 """A certificate this close to its expiry may already have expired by the primary's clock."""
 MEMBER_KIND = "member"
+HOST_CERTIFICATE_KIND = "host-cert"
+"""A host certificate that was revoked without its host, until no grace period could cover it."""
 SERIALS_LIST, OUTGROWN_LIST = "serial", "outgrown"
 """The names of a bundle's two lists of serials. Every other list is named after its kind."""
 
@@ -100,6 +103,10 @@ class RevocationEvidence(msgspec.Struct):
 
 def make_key(kind: str, identifier: str) -> str:
     return f"{kind}:{identifier}"
+
+
+def make_host_certificate_id(serial: str, not_after: int) -> str:
+    return f"{serial}@{not_after + GRACE_S_MAX}"
 
 
 def is_serial_revocation_key(key: str) -> bool:

@@ -244,7 +244,10 @@ def test_expired_issuing_ca_raises_csr_rejected_error() -> None:
 def test_grace_period_longer_than_certificate_lifetime_produces_warning() -> None:
     usual = replace(POLICY, expired_grace_s=POLICY.leaf_lifetime_s)
     assert not list_risky_policy_warnings(usual, BOUNDS, NOW)
-    long = replace(POLICY, expired_grace_s=POLICY.leaf_lifetime_s + 1)
+    assert not list_risky_policy_warnings(
+        replace(POLICY, expired_grace_s=365 * 86_400), BOUNDS, NOW
+    )
+    long = replace(POLICY, profile="my-organization", expired_grace_s=POLICY.leaf_lifetime_s + 1)
     (warning,) = list_risky_policy_warnings(long, BOUNDS, NOW)
     assert "lost disk renew for 30d" in warning.text
     assert warning.code == "policy.long_grace"

@@ -172,8 +172,11 @@ def test_advice_for_expired_member_is_to_renew_in_the_grace_period_or_else_rejoi
     assert "can still renew" in assess_outage_now(over, policy=graceful).advice
     late = make_member_expiring_in(-DAY_S - 1, delivery="expired")
     rejoins = "certmesh invite create pi --rejoin, then on that host run: certmesh join"
-    assert rejoins in assess_outage_now(late, policy=graceful).advice
-    assert rejoins in assess_outage_now(make_member_expiring_in(0, delivery="expired")).advice
+    assert "expired_grace=365d" in assess_outage_now(late, policy=graceful).advice
+    assert (
+        rejoins
+        in assess_outage_now(make_member_expiring_in(-367 * DAY_S, delivery="expired")).advice
+    )
 
 
 def test_grace_period_for_renewal_after_expiry_does_not_extend_ca_outage_tolerance() -> None:

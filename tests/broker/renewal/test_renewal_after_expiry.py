@@ -127,12 +127,16 @@ def test_renewal_after_grace_period_fails_with_rejoin_hint(
         renew_expired_certificate(broker, enrolled_host.request())
     ended = datetime.fromtimestamp(enrolled_host.issued.not_after, UTC)
     assert f"expired at {ended:%Y-%m-%dT%H:%M:%SZ}, " in refused.value.detail
+    assert "expired_grace=365d" in refused.value.hint
+    suspend_simulator.sleep(366 * 86_400)
+    with pytest.raises(CertificateExpiredError) as refused:
+        renew_expired_certificate(broker, enrolled_host.request())
     assert "certmesh invite create nas --rejoin" in refused.value.hint
     assert "leave" in refused.value.hint, "the member may run an older release"
     assert "certmesh join" in refused.value.hint
     assert [row.fields["code"] for row in list_audit_rows_for_event(broker, "auth.failed")] == [
         "certificate_expired"
-    ]
+    ] * 2
 
 
 def test_expired_certificate_cannot_be_renewed_if_the_grace_period_is_zero(

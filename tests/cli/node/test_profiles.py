@@ -15,6 +15,7 @@ from broker.cli.commands.node.profiles import (
 from broker.ledger.ledger import Ledger
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import resolve_node_paths
+from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
 from broker.wire.policy import Policy
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES
@@ -140,3 +141,20 @@ def test_init_profile_prompt_describes_each_profile(home: Path) -> None:
     assert status == Exit.OK, shown
     assert b"Choose a profile" in shown
     assert b"no approval is required" in shown
+
+
+@pytest.mark.parametrize(
+    ("setting", "days"),
+    [
+        ("", [365, 365, 0]),
+        ('expired_grace = "0s"', [0, 0, 0]),
+        ('expired_grace = "365d"', [365, 365, 365]),
+    ],
+)
+def test_grace_follows_the_profile_unless_set(
+    tmp_path: Path, setting: str, days: list[int]
+) -> None:
+    path = tmp_path / "certmesh.toml"
+    path.write_text(f"[policy]\n{setting}\n")
+    policies = [build_initial_policy(row, load_settings(path).policy) for row in PROFILES.values()]
+    assert [policy.expired_grace_s // 86_400 for policy in policies] == days

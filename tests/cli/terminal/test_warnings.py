@@ -30,7 +30,7 @@ def test_warning_of_an_older_broker_is_unclassified() -> None:
 
 def test_policy_warning_has_a_code(real_mesh: InProcessMesh, certmesh: Certmesh) -> None:
     del real_mesh
-    body = certmesh("ca", "policy", "set", "expired_grace=90d", "--json").body
+    body = certmesh("ca", "policy", "set", "expired_grace=366d", "--json").body
     assert "policy.long_grace" in [problem["code"] for problem in body["problems"]]
     assert [problem["text"] for problem in body["problems"]] == body["warnings"]
 

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from broker.cli.commands.node.profiles import build_initial_policy
-from broker.settings.sections import Settings
+from broker.settings.sections import GRACE_OF_PROFILE, Settings
 from broker.wire.authority import CreateMeshParams
 from broker.wire.profiles import PROFILES
 
@@ -16,6 +16,12 @@ def create_mesh_params(
     credential: bool = True,
     approval: bool = False,
 ) -> CreateMeshParams:
-    """Return `CreateMeshParams` for a mesh with open enrollment and no required operator name."""
-    policy = build_initial_policy(PROFILES["just-me"], (settings or Settings()).policy)
+    """Return `CreateMeshParams` for a mesh with open enrollment and no required operator name.
+
+    Like an upgraded mesh, it allows no renewal after expiry unless the settings do.
+    """
+    initial = (settings or Settings()).policy
+    policy = build_initial_policy(PROFILES["just-me"], initial)
+    if initial.expired_grace is GRACE_OF_PROFILE:
+        policy = replace(policy, expired_grace_s=0)
     return CreateMeshParams(name, passphrase, credential, True, replace(policy, approval=approval))

@@ -119,11 +119,11 @@ def test_member_expired_beyond_grace_period_shows_hint_and_rejoins(
     def count_expiry_alerts() -> int:
         return stopped_member_node.log("broker").count('"certificate.expired"') - earlier
 
-    def shows_rejoin_hint() -> bool:
+    def shows_grace_hint() -> bool:
         done = stopped_member_node.run("status")
-        return done.returncode == Exit.ATTENTION and "invite create pi --rejoin" in done.stdout
+        return done.returncode == Exit.ATTENTION and "expired_grace=" in done.stdout
 
-    eventually(shows_rejoin_hint, within_s=60)
+    eventually(shows_grace_hint, within_s=60)
     eventually(lambda: "expired at" in stopped_member_node.run("cert", "renew").stdout)
     assert not serves_valid_certificate(stopped_member_node)
     assert get_member_list_entry(primary_node)["state"] == "expired"

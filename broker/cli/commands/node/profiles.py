@@ -11,11 +11,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from broker.display.policy_text import format_policy_items
-from broker.settings.sections import PolicySettings
+from broker.settings.sections import GRACE_OF_PROFILE, PolicySettings
 from broker.wire.authority import MeshOptions
 from broker.wire.hostname import normalize_dns_name
 from broker.wire.policy import Policy, Profile
-from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
+from broker.wire.profiles import INITIAL_GRACE_S, PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_PROFILE: Profile = "my-team"
 PROFILE_FIELDS = ("enrollment_open", "approval", "operator_required", "unattended")
@@ -53,6 +53,7 @@ def describe_profile(profile: ProfileDefaults) -> str:
 
 def build_initial_policy(profile: ProfileDefaults, settings: PolicySettings) -> Policy:
     """Build the initial policy of a mesh from the profile and the `[policy]` settings."""
+    grace = settings.expired_grace
     return Policy(
         profile=profile.name,
         names=settings.names,
@@ -61,7 +62,7 @@ def build_initial_policy(profile: ProfileDefaults, settings: PolicySettings) -> 
         leaf_lifetime_s=settings.leaf_lifetime.s,
         renew_at=settings.renew_at,
         outage_budget_s=settings.outage_budget.s,
-        expired_grace_s=settings.expired_grace.s,
+        expired_grace_s=INITIAL_GRACE_S[profile.name] if grace is GRACE_OF_PROFILE else grace.s,
         approval=profile.approval,
         operator_required=profile.operator_required,
         unattended=profile.unattended,
