@@ -109,6 +109,7 @@ def collect(
     known = {(problem.code, problem.subject) for problem in warnings}
     of_roles = roles.iter_problems(health, at)
     warnings.extend(p for p in of_roles if (p.code, p.subject) not in known)
+    warnings = certificates.drop_effects_of_expiry(health, warnings)
     return causes.combine(health, list(catch_up.delay_alerts(health, warnings, at)), at)
 
 

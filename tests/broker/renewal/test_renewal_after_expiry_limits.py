@@ -282,3 +282,21 @@ def test_member_that_cannot_renew_logs_once_and_backs_off(
     assert status.own is not None
     assert status.own.last_error == "over since long (certmesh invite create)"
     assert any("this host's certificate has expired" in text for text in status.warnings)
+
+
+def test_host_that_returns_expired_has_one_problem(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("cedar")
+    cedar = mesh["cedar"]
+    mesh.run(2_000)
+    mesh["atlas"].down = True
+    mesh.run(20_000)
+
+    def list_problems() -> dict[str, str]:
+        problems = cedar.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+        return {p.code: p.text for p in problems if p.code != "process.unresponsive"}
+
+    assert "primary.unreachable" in list_problems()
+    report_own_expiry(cedar, ends_in_s=-5)
+    cedar.broker.subsystems.renewal.own_failure = "no route"
+    assert list(list_problems()) == ["certificate.expired"]
+    assert "no route" in list_problems()["certificate.expired"]
