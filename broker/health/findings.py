@@ -370,7 +370,7 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
         yield Problem(
             ProblemCode.PROCESS_VERSION_MISMATCH,
             f"{instance} runs a different version than the broker and will restart "
-            "automatically; if this persists, the broker is outdated: certmesh down, certmesh up",
+            "automatically; if this persists, the broker is outdated: certmesh restart",
             instance,
         )
     down = {
