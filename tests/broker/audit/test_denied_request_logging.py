@@ -75,8 +75,7 @@ def test_request_for_an_already_completed_action_is_not_audited_as_a_denial(
 
 
 def test_shutdown_without_a_standby_is_not_audited_as_a_denial(broker: InProcessBroker) -> None:
-    with pytest.raises(ConflictError):
-        broker.ask(Service.WATCHDOG, build_step_down_request(), StepDownAnswer)
+    assert broker.ask(Service.WATCHDOG, build_step_down_request(), StepDownAnswer).successor == ""
     with pytest.raises(ConflictError):
         broker.ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
     assert [actor for actor, _ in read_denial_journal_records(broker)] == ["ann"]
