@@ -146,6 +146,8 @@ def is_overdue(
     node: NodeState, seen_at: UnixSeconds | None, timeout_s: int, row: MemberRow, now: UnixSeconds
 ) -> bool:
     """Like `is_offline`, for a caller that already has the member's times."""
+    if node.election is not None and row.host in node.election.attendance.stopped:
+        return True
     if seen_at is not None:
         return now - seen_at > timeout_s
     if record := duties.read_journal(node).get(row.member_id):

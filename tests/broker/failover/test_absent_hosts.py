@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.caller import Tick
 from broker.errors import MeshError, NotAMemberError, PeerUnreachableError
+from broker.node import presence
 from broker.roster.doubt import find_doubt
 from broker.runtime import restart_note
 from broker.wire.base import Ack
@@ -98,6 +99,18 @@ def test_first_to_stop_returns_alone_as_a_caretaker(
     servers[first].restart()
     servers.run(SETTLE_MS)
     assert servers[first].phase == "caretaking"
+
+
+def test_stopped_standby_is_offline_at_once(servers: InProcessMesh) -> None:
+    def is_offline() -> bool:
+        node = servers["atlas"].broker.subsystems.roster.node
+        return presence.is_offline(node, node.ledger.member_by_host("birch"), wall_clock_s())
+
+    shut_down(servers, "birch")
+    assert is_offline()
+    servers["birch"].restart()
+    servers.run(2_000)
+    assert not is_offline()
 
 
 def test_announcement_that_arrives_after_the_return_is_ignored(servers: InProcessMesh) -> None:
