@@ -31,6 +31,8 @@ REVOKED_DELAY_S = 30
 """A host that gives up a name replaces or removes the certificate within this time."""
 SSH_DELAY_MS = 60_000
 """A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""
+_DELAYS_MS = {"renewal.failed": 50_000}
+"""A primary refuses renewals while it starts or takes over, so the first retry gets its chance."""
 _CODES = {
     "expired": Code.SERVICE_EXPIRED,
     "revoked": Code.SERVICE_REVOKED,
@@ -84,7 +86,10 @@ def _alert(
     has_failed = entry.step and entry.state != "revoked" and not report.fails_crl_test
     detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     about = format_service_subject(member_id, entry.name)
-    return tuple(Notice(event, about, entry.host, detail) for event in events)
+    return tuple(
+        Notice(event, about, entry.host, detail, delay_ms=_DELAYS_MS.get(event, 0))
+        for event in events
+    )
 
 
 def _stays_revoked(node: NodeState, entry: Deployment, now: UnixSeconds) -> bool:

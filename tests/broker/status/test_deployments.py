@@ -156,6 +156,9 @@ def test_each_failed_step_and_its_recovery_show_in_every_view(mesh: InProcessMes
             labels = ("nas", "service", "wiki", "stale" if step == "probe" else "failed", step)
             assert read_metric(node, Metric.DEPLOYMENT_FAILING) == {labels: 1}
         assert (run_doctor(atlas), run_doctor(nas)) == (["warn"], ["fail"])
+        if step == "issue":  # its first retry may succeed
+            assert list_notifications(atlas) == []
+            mesh.run(55_000)
         notice = list_notifications(atlas)[-1]
         assert (notice.event, notice.subject) == (event, "nas")
         assert "wiki" in notice.summary
