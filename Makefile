@@ -39,7 +39,7 @@ PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder -n $(JOBS) --ma
 # Root can run every test, so there a skip means that something is missing.
 NO_SKIPS := $(if $(filter 0,$(shell id -u)),--forbid-skips)
 # The gate runs the last two, so the others are more likely to find something.
-SUITES := network containers recovery replacement processes commands heap interop packaging platforms applications health soak extended long journeys
+SUITES := network containers recovery replacement processes commands heap interop packaging platforms applications health seasons soak extended long journeys
 PLAIN_SUITES := $(filter-out heap containers,$(SUITES))
 
 export PYTHON
@@ -100,6 +100,8 @@ $(PLAIN_SUITES:%=test-%): test-%: $(DEV)
 
 # These meshes fail over within seconds, so they need the machine to themselves.
 test-network: JOBS = 1
+# This suite is a single test.
+test-seasons: JOBS = 1
 # Each process collects all tests, so a third one would slow these down on two cores.
 quick smoke lint-project: JOBS = 2
 test-platforms: JOBS = 2

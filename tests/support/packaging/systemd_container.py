@@ -99,6 +99,11 @@ class SystemdContainer:
     def _node_home(self) -> Path:
         return Path(f"/proc/{self.pid}/root/var/lib/certmesh")
 
+    @property
+    def files(self) -> Path:
+        """The root file system, which is also there while the container is off."""
+        return Path(f"/proc/{self._disk.pid}/root{self._mount_point}/root")
+
     def boot(self) -> bool:
         """Start systemd and return whether it came up. A denied mount makes that fail."""
         self._disk.stdin.write(b"boot\n")
@@ -115,6 +120,13 @@ class SystemdContainer:
         is_up = eventually(boot_state, within_s=BOOT_TIMEOUT_S) == "up"
         node_logs.watch(self._node_home)
         return is_up
+
+    def shut_down(self) -> None:
+        """Have systemd stop every unit in order, and exit."""
+        node_logs.save(self._node_home)
+        self.run("systemctl", "exit")  # may be killed before it returns
+        eventually(lambda: _has_ended(self._starter), within_s=BOOT_TIMEOUT_S)
+        self._starter = 0
 
     def power_off(self) -> None:
         """Kill every process in the container. Its files stay, apart from /run and /tmp."""

@@ -38,6 +38,7 @@ NODE_SUITES = {
     "interop": ("tests/system/services/", "tests/system/ssh/"),
     "applications": ("tests/system/packaging/test_app_",),
     "health": ("tests/system/packaging/test_everyday_events.py",),
+    "seasons": ("tests/system/packaging/test_seasons.py",),
     "platforms": ("tests/system/packaging/platforms/",),
     "packaging": ("tests/system/packaging/",),
     "containers": ("tests/system/container/",),

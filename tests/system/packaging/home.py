@@ -34,20 +34,27 @@ class Home:
     def ask(self, name, line):
         return run_json(self.hosts[name], "certmesh", *line.split())
 
-    def add_machine(self, name, *packages):
+    def add_bare_machine(self, name):
         self._machines += 1
         (disk := self.directory / f"machine-{self._machines}").mkdir()
         host = self.hosts[name] = self._stack.enter_context(boot_host(disk))
         self.addresses[name] = f"{self._network}.{self._machines}"
         self.lan.connect(host, name, self.addresses[name])
+        return host
+
+    def add_machine(self, name, *packages):
+        host = self.add_bare_machine(name)
         install_debian_packages(host, *packages)
         if "caddy" in packages:
             host.check_output("tee", "/etc/caddy/Caddyfile", given=CADDYFILE)
         install_certmesh(host)
 
-    def boot(self, name):
+    def switch_on(self, name):
         assert self.hosts[name].boot()
         self.lan.connect(self.hosts[name], name, self.addresses[name])
+
+    def boot(self, name):
+        self.switch_on(name)
         self.sh(name, "certmesh up --timeout 3m")
 
     def create_mesh(self, *packages):

@@ -3,10 +3,13 @@
  * Preloaded into every process of one host. Interval clocks are left alone, as a wrong wall clock
  * leaves them alone; so are the times of files, which are the kernel's. The file holds one signed
  * 64 bit number in the machine's byte order and may be changed while processes run.
+ *
+ * With CERTMESH_SHIM_BOOTTIME set, CLOCK_BOOTTIME moves too, so time passes as during a suspend.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdint.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -19,9 +22,11 @@
 
 static int (*real_gettime)(clockid_t, struct timespec *);
 static volatile const int64_t *offset_ms;
+static int moves_boottime;
 
 __attribute__((constructor)) static void start(void) {
     real_gettime = (int (*)(clockid_t, struct timespec *))dlsym(RTLD_NEXT, "clock_gettime");
+    moves_boottime = getenv("CERTMESH_SHIM_BOOTTIME") != NULL;
     const char *path = getenv("CERTMESH_SHIM_CLOCK");
     if (path == NULL) return;
     int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -31,19 +36,30 @@ __attribute__((constructor)) static void start(void) {
     if (page != MAP_FAILED) offset_ms = page;
 }
 
-static int is_wall(clockid_t clock) {
+static int is_moved(clockid_t clock) {
+    if (clock == CLOCK_BOOTTIME) return moves_boottime;
     return clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE || clock == CLOCK_TAI;
+}
+
+static void move(struct timespec *at, int64_t by_ms) {
+    int64_t ns = at->tv_nsec + (by_ms % 1000) * 1000000L;
+    at->tv_sec += by_ms / 1000 + (ns >= NS) - (ns < 0);
+    at->tv_nsec = (ns + NS) % NS;
 }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int rc = real_gettime != NULL ? real_gettime(clock, now)
                                   : (int)syscall(SYS_clock_gettime, clock, now);
-    if (rc != 0 || offset_ms == NULL || !is_wall(clock)) return rc;
-    int64_t moved_ms = *offset_ms;
-    int64_t ns = now->tv_nsec + (moved_ms % 1000) * 1000000L;
-    now->tv_sec += moved_ms / 1000 + (ns >= NS) - (ns < 0);
-    now->tv_nsec = (ns + NS) % NS;
+    if (rc != 0 || offset_ms == NULL || !is_moved(clock)) return rc;
+    move(now, *offset_ms);
     return 0;
+}
+
+/* The packaged Python waits for a lock until a wall time, which the kernel compares with its own. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until) {
+    struct timespec real = *until;
+    if (offset_ms != NULL) move(&real, -*offset_ms);
+    return sem_clockwait(semaphore, CLOCK_REALTIME, &real);
 }
 
 time_t time(time_t *result) {
