@@ -261,6 +261,10 @@ class Election:
         """Record that a running key holder turned away this node's expired certificate."""
         self._rejected_until_ms = Millis(now_ms + self.config.timing.grace_ms)
 
+    def is_rejected_as_expired(self, now_ms: Millis) -> bool:
+        """Return whether the primary seems silent only because it turns this node away."""
+        return now_ms < self._rejected_until_ms
+
     def record_own_heartbeat(self, beat: PrimaryHeartbeat) -> None:
         """Record a leader heartbeat that this node signed."""
         self.beats[self.host] = beat
@@ -557,7 +561,7 @@ class Election:
             return ""
         if self._silence.left and self.config.mode != "manual":
             return ""  # a signed step-down needs no witness
-        if now_ms < self._rejected_until_ms:
+        if self.is_rejected_as_expired(now_ms):
             return "its certificate has expired, and another key holder is running"
         return self._judge_silence(inputs, now_ms).blocker
 

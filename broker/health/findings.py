@@ -247,10 +247,10 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
     election = node.election
     if election is None:
         return
-    if election.phase is Phase.SUSPECTING:
-        yield _describe_silent_primary(health, at)
-    else:
+    if election.phase is not Phase.SUSPECTING:
         yield from _iter_unreachable_primary(health, at)
+    elif not election.is_rejected_as_expired(at.now_ms):
+        yield _describe_silent_primary(health, at)
     row = node.rollover()
     if node.role == "primary" and row is not None and row.phase == "trusting":
         yield Problem(

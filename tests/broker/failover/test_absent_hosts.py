@@ -14,6 +14,7 @@ from broker.wire.events import RoleChanged
 from broker.wire.failover import PromoteNode, PromotionAnswer, StepDown, StepDownAnswer
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe, ReportProbeResults
 from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
 from broker.wire.reasons import Reason
 from tests.support.mesh.failover_helpers import get_role_report
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
@@ -166,5 +167,7 @@ def test_expired_standby_leaves_a_primary_that_answers_alone(
         birch.ask(Service.FAILOVER, ReportProbeResults((make_probe_result(primary, error),)), Ack)
         servers.run(1_000)
     assert birch.phase == phase
+    problems = birch.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    assert "primary.silent" not in {problem.code for problem in problems}
     servers.run(SETTLE_MS)
     assert birch.phase == "caretaking"
