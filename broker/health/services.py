@@ -31,7 +31,7 @@ REVOKED_DELAY_S = 30
 """A host that gives up a name replaces or removes the certificate within this time."""
 SSH_DELAY_MS = 60_000
 """A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""
-_DELAYS_MS = {"renewal.failed": 50_000}
+_RETRY_DELAYS_MS = {"renewal.failed": 50_000}
 """A primary refuses renewals while it starts or takes over, so the first retry gets its chance."""
 _CODES = {
     "expired": Code.SERVICE_EXPIRED,
@@ -86,8 +86,9 @@ def _alert(
     has_failed = entry.step and entry.state != "revoked" and not report.fails_crl_test
     detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     about = format_service_subject(member_id, entry.name)
+    delays_ms = _RETRY_DELAYS_MS if report.step == "issue" else {}
     return tuple(
-        Notice(event, about, entry.host, detail, delay_ms=_DELAYS_MS.get(event, 0))
+        Notice(event, about, entry.host, detail, delay_ms=delays_ms.get(event, 0))
         for event in events
     )
 
