@@ -6,6 +6,7 @@ OCSP says `good`, and `ssh export` on the primary omits its warning, only if it 
 from collections.abc import Collection
 
 from broker.core.caller import Moment
+from broker.election.attendance import Attendance
 from broker.failover import member_queries
 from broker.node.clock import is_clock_too_skewed_to_issue
 from broker.node.presence import compute_heartbeat_timeout_s
@@ -56,19 +57,44 @@ def _may_members_know_more(
     """Return whether a member may yet prove a revocation that a restore or a rollback has lost.
 
     A rollback looks like any other start until a member's heartbeat reveals it. The
-    heartbeats of the `excused` hosts are not awaited.
+    heartbeats of the `excused` hosts are not awaited, nor those of hosts known to be off.
     """
     node, failover, started_ms = roster.node, roster.failover, roster.core.started_ms
     if list_members_silent_since_restore(roster) or member_queries.has_pending_fetches(failover):
+        return True
+    if _is_merge_awaited(roster, now_ms):
         return True
     if now_ms - started_ms > compute_heartbeat_timeout_s(node) * 1000:
         return False
     assert node.election is not None
     return not all(
         node.election.contacts.has_contact_since(host, started_ms)
+        or _is_known_off(node.election.attendance, host)
         for member_id, host in roster.ledger.list_active_member_ids_and_hosts()
         if host != node.host and host not in excused and member_id not in node.presence.timer_ids
     )
+
+
+def _is_merge_awaited(roster: RosterState, now_ms: Millis) -> bool:
+    """Return whether, just after a start, a key holder has entries that this journal lacks.
+
+    A rolled-back primary starts a new term before it gets them back. The wait is bounded, because
+    that key holder may never deliver them.
+    """
+    ledger = roster.ledger
+    wait_ms = compute_heartbeat_timeout_s(roster.node) * 1000 + roster.settings.failover.grace.ms
+    if ledger.is_shared or now_ms - roster.core.started_ms > wait_ms:
+        return False
+    return not all(
+        ledger.has_journal_entry_including_merged(report.sequence, report.hash)
+        for report in roster.failover.role_reports.values()
+        if report.sequence
+    )
+
+
+def _is_known_off(attendance: Attendance, host: str) -> bool:
+    """The age of a heartbeat is no evidence, because after a rollback all of them are old."""
+    return host in attendance.stopped or attendance.sole_peer not in {"", host}
 
 
 def list_members_silent_since_restore(roster: RosterState) -> list[str]:

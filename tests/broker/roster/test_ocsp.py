@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from broker.authority import crl
 from broker.settings.sections import OCSPSettings
 from broker.wire.enrollment import IssuedCertificateChain
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.failover import PromoteNode, PromotionAnswer, StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.ocsp import OCSPReply
 from tests.support.mesh import backup_helpers, rollover_steps
@@ -56,6 +56,14 @@ def watch(cluster: Cluster, issued: IssuedCertificateChain, steps: int) -> list[
         answers.append(ask(cluster["atlas"], issued))
         cluster.run(cluster.step_ms)
     return answers
+
+
+def switch_off(cluster: Cluster, host: str) -> None:
+    cluster.settle()
+    cluster[host].ask(Service.WATCHDOG, StepDown("pool stop", closing=True), StepDownAnswer)
+    cluster.probe(cluster[host])
+    cluster[host].down = True
+    cluster.run(40_000)
 
 
 def enable_responder(node: InProcessNode) -> None:
@@ -165,6 +173,40 @@ def test_rolled_back_primary_never_says_good(
     answers += watch(cluster, lost, 15)
     assert ("good" in answers, answers[-1]) == (False, "revoked")
     assert ask(cluster.primary(), phone) == "good"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("absent", ["birch", "cedar"])
+def test_restarted_primary_does_not_wait_for_a_host_that_is_off(home, clock, absent):
+    cluster = create(home, clock, standby=True)
+    atlas, phone = cluster["atlas"], issue(cluster["atlas"].broker, "phone")
+    switch_off(cluster, absent)
+    atlas.restart()
+    assert ask(atlas, phone) != "good"
+    cluster.run(30_000, until=lambda: cluster.is_active_primary(atlas))
+    cluster.send_heartbeats(cluster["cedar" if absent == "birch" else "birch"])
+    assert ask(atlas, phone) == "good"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("returns", [False, True])
+@pytest.mark.parametrize("absent", ["birch", "cedar"])
+def test_snapshot_from_an_absence_never_says_good(home, clock, absent, returns):
+    cluster = create(home, clock, standby=True)
+    lost = issue(cluster["atlas"].broker, "lost")
+    switch_off(cluster, absent)
+    roll_back = cluster.take_snapshot("atlas")
+    if returns:
+        cluster[absent].restart()
+    revoke(cluster["atlas"].broker, lost.serial)
+    cluster.settle()
+    roll_back()
+    witness = cluster["cedar" if absent == "birch" else "birch"]
+    witness.down = True
+    answers = watch(cluster, lost, 3)
+    witness.down = False
+    answers += watch(cluster, lost, 15)
+    assert ("good" in answers, answers[-1]) == (False, "revoked")
 
 
 @pytest.mark.long

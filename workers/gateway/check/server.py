@@ -2,8 +2,8 @@
 
 It also serves OCSP, for the services on this host.
 
-A check never waits for the broker. A task asks it for changes once a second, and the last answer
-stays in use while the broker is down.
+A check waits for the broker only until the first CRL is loaded. A task asks it for changes once a
+second, and the last answer stays in use while the broker is down.
 """
 
 import asyncio
@@ -28,6 +28,7 @@ from workers.shared.httpserver.server import HTTPServer
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
 
 REFRESH_S = 1.0
+FIRST_LOAD_TIMEOUT_S = 10.0
 KEEPALIVE_S = 150.0
 """Longer than the idle timeouts of Caddy and Traefik, so that they never reuse a closing socket."""
 HEADER_LINE_BYTES, HEADER_COUNT = 65_536, 256
@@ -47,6 +48,7 @@ class RevocationCheck:
         self._trust = CACertificateAndCRLCache()
         self._checker = logic.Checker((), b"")
         self._loaded = GetCheckState()
+        self._has_loaded = asyncio.Event()
         self._refresher: asyncio.Task[None] | None = None
         # Every request comes from the proxy, so a limit per address would apply to all its clients.
         limits = replace(
@@ -90,6 +92,12 @@ class RevocationCheck:
             trust = await self._trust.read(self._broker)
             self._checker = logic.Checker(state.issuers, trust.crl, state.serials, state.holders)
             self._loaded = GetCheckState(state.version, trust.crl_number if trust.crl else 0)
+        self._has_loaded.set()
+
+    async def _wait_for_first_load(self) -> None:
+        if not self._has_loaded.is_set():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._has_loaded.wait(), FIRST_LOAD_TIMEOUT_S)
 
     async def _handle_request(self, request: web.BaseRequest) -> web.StreamResponse:
         if request.raw_path.startswith("/ocsp"):
@@ -98,6 +106,7 @@ class RevocationCheck:
         assert isinstance(connection, Connection), "HTTPServer always creates a Connection"
         connection.mark_request_started()
         try:
+            await self._wait_for_first_load()
             response = self._answer(request)
         finally:
             connection.mark_request_finished()

@@ -14,10 +14,10 @@ from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
 from broker.wire.ocsp import GetOCSPResponse, OCSPReply
+from workers.gateway.trust_page.ocsp_hold import REASON_HEADER
 from workers.shared.httpserver.routes import BrokerRequester, HTTPResponse
 
 RESPONSE_TYPE = "application/ocsp-response"
-REASON_HEADER = "Certmesh-OCSP"
 TIMEOUT_S = 4.0
 CONNECT_TIMEOUT_S = 1.0
 HEAD_START_S = 0.25
@@ -89,7 +89,7 @@ async def respond(
         return _build_error("busy")
     form = "bare" if bare else ""
     if reply.key_holders and member_port:
-        answer = await _ask_any(der, reply.key_holders, member_port, form)
+        answer = await _ask_any(der, reply.key_holders, member_port, f"from-member&{form}")
         return answer or _build_error("unreachable")
     if not is_enabled:
         return _build_error("off")

@@ -1,11 +1,13 @@
 """The OCSP routes, which both the trust page and the revocation check serve."""
 
 import asyncio
+from functools import partial
 
 from msgspec.structs import replace
 
 from broker.settings.sections import Settings
 from broker.wire.base import Ack, Body
+from workers.gateway.trust_page.ocsp_hold import RequestHold
 from workers.shared.httpserver.listener import parse_host_and_port
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse, Route
 
@@ -22,6 +24,7 @@ class _RawBody(Body, frozen=True):
 def build_ocsp_routes(settings: Settings, *, is_local: bool = False) -> tuple[Route, ...]:
     """Return the routes. A member relays only if `is_local`, so no request travels in a circle."""
     turn = asyncio.Lock()
+    hold = RequestHold()
     port = parse_host_and_port(settings.listen.http)[1] if settings.listen.http else 0
 
     async def serve(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
@@ -32,7 +35,8 @@ def build_ocsp_routes(settings: Settings, *, is_local: bool = False) -> tuple[Ro
             der = ocsp.decode_path(rest.removeprefix(BARE))
         else:
             der = request.get_typed_body(_RawBody).content
-        return await ocsp.respond(
+        attempt = partial(
+            ocsp.respond,
             der,
             broker,
             turn,
@@ -43,6 +47,9 @@ def build_ocsp_routes(settings: Settings, *, is_local: bool = False) -> tuple[Ro
             standby_port=0 if "relayed" in request.query else port,  # key holders share the port
             member_port=settings.ocsp.relay_port if is_local else 0,
         )
+        if "relayed" in request.query or "from-member" in request.query:
+            return await attempt()  # the first node holds it, and may find another primary
+        return await hold.answer(attempt)
 
     summary = "Get the status of a certificate by OCSP."
     # Many clients leave the `/` of base64 unescaped.
