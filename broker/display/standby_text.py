@@ -1,12 +1,11 @@
 """Format the state of the primary and the standbys for display. No I/O."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 
 from broker.display import vocabulary
-from broker.display.duration import format_age, format_duration
+from broker.display.duration import format_age
 from broker.units import UnixSeconds
 from broker.wire.failover import StandbyListEntry, StandbyListView, get_state_code
-from broker.wire.problems import Problem, ProblemCode
 from broker.wire.sharing import FailoverGap
 
 UNRESTRICTED_POWERS = frozenset({"", "full"})
@@ -160,41 +159,3 @@ def get_primary_silence_if_over_threshold_s(
 def get_silence_warning_threshold_ms(tick_ms: int) -> int:
     """Return how long the primary must be unresponsive before a warning is shown."""
     return max(SUSPECT_TICKS * tick_ms, 2 * SECOND_MS)
-
-
-def collect_failover_warnings(
-    view: StandbyListView, tick_ms: int, confirm_command: str
-) -> Iterator[Problem]:
-    """Yield the warnings about failover readiness, most severe first."""
-    if view.silent_ms >= get_silence_warning_threshold_ms(tick_ms):
-        silence = format_duration(view.silent_ms / SECOND_MS)
-        text = f"primary {view.primary or '?'} has been offline for {silence}"
-        yield Problem(ProblemCode.PRIMARY_SILENT, text)
-    if view.withheld:
-        text = f"{view.host} is blocked from taking over: {view.withheld}"
-        yield Problem(ProblemCode.STANDBY_BLOCKED, text)
-    if text := describe_primary_restrictions(view, confirm_command):
-        yield Problem(ProblemCode.PRIMARY_RESTRICTED, text)
-    for holder in list_unready_standbys(view.lines):
-        yield Problem(ProblemCode.STANDBY_NOT_READY, format_unready(holder), holder.host)
-    for holder in view.lines:
-        if text := describe_cut_off_members(holder):
-            yield Problem(ProblemCode.STANDBY_MISSED_BY_MEMBERS, text, holder.host)
-    for holder in view.lines:
-        for text in list_gap_warnings(holder):
-            yield Problem(ProblemCode.STANDBY_INCOMPLETE, text, holder.host)
-
-
-def list_higher_ranked_offline(
-    holders: Sequence[StandbyListEntry], first: StandbyListEntry
-) -> list[str]:
-    """Return the offline standbys that precede `first` in failover order.
-
-    Each one delays failover by one stagger interval, because its turn to take over has to time out.
-    A locked or lagging standby reports its state and is skipped at once.
-    """
-    return [
-        holder.host
-        for holder in list_standbys(holders)
-        if holder.state == "away" and holder.rank < first.rank
-    ]

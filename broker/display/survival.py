@@ -51,14 +51,14 @@ def describe(view: StatusView) -> Survival:
             f"cannot tell whether it would survive a failure of {primary}."
         )
         return Survival(text, "plain", f"certmesh status, on {primary}" if there else "")
-    # An unreachable standby does not know that it is, so it takes its turn like a ready one.
-    successor = next((s for s in standbys if s.state in {"ready", "unreachable"}), None)
-    if successor is None or successor.state != "ready":
-        states = abbreviate_list(map(_describe_unready, [successor] if successor else standbys))
+    if view.takeover is None or (succession := view.takeover.succession) is None:
+        states = abbreviate_list(map(_describe_state, standbys))
+        return Survival(f"This node gives no forecast of a takeover; {states}.", "plain")
+    first = succession.unreachable or succession.host
+    successor = next((standby for standby in standbys if standby.host == first), None)
+    if successor is None or succession.unreachable:
+        states = abbreviate_list(map(_describe_state, [successor] if successor else standbys))
         return Survival(f"{would_stop}: {states}.", "warn", "certmesh standby list")
-    if view.takeover is None:  # the broker still runs an older release
-        text = f"Standby {successor.host} is ready to replace {primary}."
-        return Survival(text, "plain", "certmesh drill primary-loss")
     if loss := explain_database_loss(view):
         return Survival(f"{would_stop}: {loss}.", "warn", DATABASE_HINT)
     return _describe_takeover(primary, successor, view.takeover)
@@ -72,7 +72,7 @@ def explain_database_loss(view: StatusView) -> str:
     return f"{primary.host} also runs the CA's database, without which no standby can take over"
 
 
-def _describe_unready(standby: StandbyListEntry) -> str:
+def _describe_state(standby: StandbyListEntry) -> str:
     state = standby_text.get_state_word(standby)
     return f"standby {standby.host} is {'not set up yet' if state == 'nominated' else state}"
 
@@ -90,7 +90,7 @@ def _describe_takeover(
             "failure."
         ),
     }[outlook.mode]
-    if outlook.pauses_ocsp:
+    if outlook.pauses_ocsp and outlook.is_ocsp_used:
         ending += " Until then, OCSP would report no certificate as good."
     if outlook.needs_database:
         ending += " This assumes that PostgreSQL stays available."

@@ -6,14 +6,20 @@ from itertools import islice
 from msgspec.structs import replace
 
 from broker.authority import root_key
+from broker.display import standby_text
+from broker.display.duration import format_duration_exact
+from broker.election.inputs import SUSPECT_TICKS, ElectionTiming, LastPrimaryContact
 from broker.ledger.backend import LOCAL
 from broker.node import presence
 from broker.node.state import NodeState
 from broker.settings import takeover
+from broker.settings.sections import FailoverSettings
 from broker.status.state import StatusState
-from broker.units import UnixSeconds
+from broker.text import TEXT_LENGTH_MAX, abbreviate_list, truncate
+from broker.units import Millis, UnixSeconds
 from broker.wire.failover import StandbyListEntry
-from broker.wire.node import TakeoverMode, TakeoverOutlook
+from broker.wire.node import Succession, TakeoverMode, TakeoverOutlook
+from broker.wire.problems import HealthProblem, ProblemCode
 
 
 def predict(
@@ -21,15 +27,78 @@ def predict(
 ) -> TakeoverOutlook:
     """Return the outlook of a key holder, given its list of all key holders."""
     settings = status.node.settings
-    mode = _predict_mode(status.node, lines, now)
+    rules = takeover.get_for_successor(settings.failover, lines)
+    mode = _predict_mode(status.node, rules, lines, now)
+    database_host = _find_database_host(status.node)
     return TakeoverOutlook(
         mode=mode,
         root_key=root_key.find_host(status.authority),
         root_key_sharing=root_key.get_sharing(status.authority),
         pauses_ocsp=mode == "caretaker" and settings.ocsp.enabled and bool(settings.listen.http),
         needs_database=status.node.ledger.is_shared,
-        database_host=_find_database_host(status.node),
+        database_host=database_host,
+        is_ocsp_used=status.roster.is_ocsp_used,
+        succession=predict_succession(rules, lines, mode, database_host),
+        obstacles=tuple(_iter_obstacles(status.node, lines)),
     )
+
+
+def predict_succession(
+    rules: FailoverSettings,
+    lines: Sequence[StandbyListEntry],
+    mode: TakeoverMode,
+    database_host: str = "",
+) -> Succession:
+    """Name the successor and bound its takeover time. `rules` are that standby's settings."""
+    standbys = standby_text.list_standbys(lines)
+    ready = _find_ready(standbys)
+    ahead = standbys[: standbys.index(ready)] if ready else standbys
+    # An unreachable standby does not know that it is, so it takes its turn like a ready one.
+    unreachable = next((line.host for line in ahead if line.state == "unreachable"), "")
+    if ready is None:
+        return Succession(unreachable=unreachable, detail="no standby is ready to take over")
+    if any(line.role == "primary" and line.host == database_host for line in lines):
+        return Succession(ready.host, unreachable, detail="the primary also runs the database")
+    if cause := _explain_wait_for_operator(rules, mode):
+        detail = f"{cause}, so an operator must promote a standby"
+        return Succession(ready.host, unreachable, detail=detail)
+    # The turn of an offline standby has to time out. A locked or lagging one declines its turn.
+    offline = [line.host for line in ahead if line.state == "away"]
+    timing = ElectionTiming(rules.tick.ms, rules.grace.ms, rules.stagger.ms)
+    crash = LastPrimaryContact(Millis(0))
+    timeout_ms = crash.compute_takeover_timeout_ms(ready.host, timing, len(offline))
+    takeover_ms = timeout_ms + timing.suspect_primary_after_ms
+    return Succession(ready.host, unreachable, takeover_ms, _explain_time(timing, offline))
+
+
+def _find_ready(lines: Sequence[StandbyListEntry]) -> StandbyListEntry | None:
+    return next((line for line in lines if line.state == "ready"), None)
+
+
+def _explain_wait_for_operator(rules: FailoverSettings, mode: TakeoverMode) -> str:
+    if mode == "unwitnessed":
+        return "too few other hosts are online to confirm a failure"
+    if mode == "manual":
+        return "failover.mode is manual" if rules.mode == "manual" else "failover.lone_pair is wait"
+    return ""
+
+
+def _explain_time(timing: ElectionTiming, offline: Sequence[str]) -> str:
+    parts = [f"grace {format_duration_exact(timing.grace_ms)}"]
+    if offline:
+        stagger = format_duration_exact(timing.stagger_ms)
+        parts.append(f"stagger {stagger} for each of {abbreviate_list(offline)}")
+    parts.append(f"{SUSPECT_TICKS} ticks of {format_duration_exact(timing.tick_ms)}")
+    return truncate(" + ".join(parts), TEXT_LENGTH_MAX)
+
+
+def _iter_obstacles(node: NodeState, lines: Sequence[StandbyListEntry]) -> Iterator[HealthProblem]:
+    if node.election is not None and node.election.withheld:
+        text = f"{node.host} is blocked from taking over: {node.election.withheld}"
+        yield HealthProblem(ProblemCode.STANDBY_BLOCKED, truncate(text, TEXT_LENGTH_MAX))
+    for line in lines:
+        if text := truncate(standby_text.describe_cut_off_members(line), TEXT_LENGTH_MAX):
+            yield HealthProblem(ProblemCode.STANDBY_MISSED_BY_MEMBERS, text, line.host)
 
 
 def _find_database_host(node: NodeState) -> str:
@@ -42,11 +111,10 @@ def _find_database_host(node: NodeState) -> str:
 
 
 def _predict_mode(
-    node: NodeState, lines: Sequence[StandbyListEntry], now: UnixSeconds
+    node: NodeState, rules: FailoverSettings, lines: Sequence[StandbyListEntry], now: UnixSeconds
 ) -> TakeoverMode:
     if (election := node.election) is None:
         return "manual"
-    rules = takeover.get_for_successor(node.settings.failover, lines)
     config = replace(
         election.config, mode=rules.mode, witnesses=rules.witnesses, lone_pair=rules.lone_pair
     )
@@ -54,7 +122,7 @@ def _predict_mode(
         row for row in node.ledger.list_ca_key_holders() if not presence.is_offline(node, row, now)
     ]
     standbys = [row.host for row in holders if row.role == "standby"]
-    ready = next((line for line in lines if line.state == "ready"), None)
+    ready = _find_ready(lines)
     successor = ready.host if ready else min(standbys, default="")
     cut_off = ready.missed_by if ready else ()
     members = (host for host in _iter_online_members(node, now) if host not in cut_off)

@@ -244,6 +244,20 @@ class GuestsSummary(Body, frozen=True):
 TakeoverMode = Literal["automatic", "caretaker", "manual", "unwitnessed"]
 
 
+class Succession(Body, frozen=True):
+    """Which standby would replace a crashed primary, and how soon.
+
+    `host` is the first ready standby, or empty. `unreachable` is a standby whose turn comes
+    earlier, although other hosts cannot reach it. `takeover_ms` is the longest time without a
+    primary, or null if no takeover would happen by itself. `detail` explains either.
+    """
+
+    host: ids.Text = ""
+    unreachable: ids.Text = ""
+    takeover_ms: ids.Count | None = None
+    detail: ids.Text = ""
+
+
 class TakeoverOutlook(Body, frozen=True):
     """How a ready standby would replace the primary, according to this key holder's settings.
 
@@ -251,7 +265,9 @@ class TakeoverOutlook(Body, frozen=True):
     online to confirm a failure. `root_key` is the key holder that has its own copy of that key.
     `pauses_ocsp` means that OCSP is on, and that the caretaker would report no certificate as good.
     `needs_database` means that the ledger is in PostgreSQL, and `database_host` is the key holder
-    that runs its only server, if that is known.
+    that runs its only server, if that is known. `is_ocsp_used` means that a client has asked this
+    node since its broker started. `succession` is null from an older release. `obstacles` are what
+    blocks a takeover now, or would leave hosts without a CA after one.
     """
 
     mode: TakeoverMode
@@ -260,6 +276,9 @@ class TakeoverOutlook(Body, frozen=True):
     pauses_ocsp: bool = False
     needs_database: bool = False
     database_host: ids.Text = ""
+    is_ocsp_used: bool = False
+    succession: Succession | None = None
+    obstacles: tuple[HealthProblem, ...] = ()
 
 
 HealthScope = Literal["", "node", "mesh"]

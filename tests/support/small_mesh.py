@@ -50,6 +50,7 @@ from tests.support.cli.sample_views import (
     service,
     standby,
     status,
+    with_succession,
 )
 
 HOUR_S = 3600
@@ -107,7 +108,7 @@ def _build_mesh_status_responses() -> dict[str, msgspec.Struct]:
         approvals_pending=1,
         guests=GUESTS_SUMMARY,
         devices=GUESTS_SUMMARY,
-        takeover=TakeoverOutlook("automatic", "atlas", "shared"),
+        takeover=with_succession(TakeoverOutlook("automatic", "atlas", "shared"), *SUCCESSION),
         warnings=(f"pi serves an old certificate: {FAILING}",),
     )
     held = (

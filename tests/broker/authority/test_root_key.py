@@ -15,7 +15,6 @@ from broker.pki.recovery_kit import (
     format_recovery_secret,
     parse_recovery_secret,
 )
-from broker.settings.sections import FailoverSettings
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.base import Ack
 from broker.wire.console_api import DrillReport
@@ -29,7 +28,7 @@ from broker.wire.failover import (
 )
 from broker.wire.ids import Service
 from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
-from broker.wire.node import GetStatus, StatusView, TakeoverOutlook
+from broker.wire.node import GetStatus, StatusView
 from broker.wire.recovery_kit import SetRootKeyAccess
 from broker.wire.root_key import DeclineRootKey, SealRootKeyParams, ShareRootKey
 from tests.support.mesh import key_slot_helpers
@@ -62,7 +61,7 @@ def drill(node: InProcessNode) -> str:
     view = node.ask(Service.CONSOLE, ListStandbys(), StandbyListView)
     report = DrillReport((), node.host, view.primary, (), 2)
     steps = FailoverForecast(
-        view, report, FailoverSettings(), wall_clock_s(), TakeoverOutlook("automatic")
+        view, report, wall_clock_s(), node.ask(Service.CONSOLE, GetStatus(), StatusView).takeover
     ).iter_drill_results()
     return next(step.state for step in steps if step.name == "root key")
 

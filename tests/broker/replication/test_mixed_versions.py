@@ -12,7 +12,6 @@ from broker.failover import handover
 from broker.ledger.superseded_rows import AUDIT_ONLY_FACTS
 from broker.node import standby_levels
 from broker.runtime.exit_codes import Exit
-from broker.settings.sections import FailoverSettings
 from broker.wire import fact_levels
 from broker.wire.base import Ack
 from broker.wire.console_api import DrillReport
@@ -27,7 +26,7 @@ from broker.wire.failover import (
 )
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
-from broker.wire.node import TakeoverOutlook
+from broker.wire.node import GetStatus, StatusView
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh
 
@@ -163,7 +162,10 @@ def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_dr
         assert get_standby_line(mesh, asked).state == "lagging"
         view = mesh[asked].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
         forecast = FailoverForecast(
-            view, report, FailoverSettings(), wall_clock_s(), TakeoverOutlook("automatic")
+            view,
+            report,
+            wall_clock_s(),
+            mesh[asked].ask(Service.CONSOLE, GetStatus(), StatusView).takeover,
         )
         assert compute_drill_exit_status(list(forecast.iter_drill_results())) == Exit.FAILED
     assert not handover.list_ready_standbys(mesh["atlas"].broker.subsystems.failover, boottime_ms())

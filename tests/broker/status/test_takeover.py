@@ -45,3 +45,19 @@ def test_prediction_comes_true(
     mesh["atlas"].down = True
     mesh.run(12_000)
     assert mesh["birch"].phase == phase
+    outlook = mesh["birch"].ask(Service.CONSOLE, GetStatus(1), StatusView).takeover
+    assert ("standby.blocked" in {p.code for p in outlook.obstacles}) == (phase == "suspecting")
+
+
+@pytest.mark.parametrize("successor", ["birch", "cedar"])
+def test_successor_serves_within_the_predicted_time(successor: str, make_mesh: MakeMesh) -> None:
+    mesh = make_mesh("birch", "cedar", "dune")
+    mesh.nominate_standby("birch")
+    mesh.nominate_standby("cedar")
+    mesh["birch"].down = successor != "birch"
+    mesh.run(8_000)
+    succession = mesh["atlas"].ask(Service.CONSOLE, GetStatus(1), StatusView).takeover.succession
+    assert succession.host == successor
+    mesh["atlas"].down = True
+    mesh.run(succession.takeover_ms)
+    assert mesh[successor].phase == "serving"

@@ -21,10 +21,11 @@ from tests.support.cli.sample_views import (
     service,
     standby,
     status,
+    with_succession,
 )
 from tests.support.mesh.in_process_mesh import InProcessMesh
 
-SHARED = TakeoverOutlook("automatic", "atlas", "shared")
+SHARED = with_succession(TakeoverOutlook("automatic", "atlas", "shared"), standby("nas"))
 
 
 def test_services_of_all_hosts_come_first(console: FakeConsole, certmesh: Certmesh) -> None:
@@ -114,18 +115,23 @@ def test_200_hosts_fit_on_a_page_with_the_broken_first(
 )
 def test_survival(states: tuple[str, ...], outlook: Any, tone: str, expected: str) -> None:
     standbys = (standby(f"s{rank}", state, rank=rank) for rank, state in enumerate(states))
+    lines = (sample_primary_entry(), *standbys)
     found = survival.describe(
-        status(standbys=(sample_primary_entry(), *standbys), takeover=outlook)
+        status(standbys=lines, takeover=outlook and with_succession(outlook, *lines))
     )
     assert found.tone == tone
     assert expected in found.text
 
 
 @pytest.mark.parametrize("pauses_ocsp", [False, True])
-def test_survival_mentions_ocsp_only_if_it_would_pause(*, pauses_ocsp: bool) -> None:
-    outlook = TakeoverOutlook("caretaker", pauses_ocsp=pauses_ocsp)
+@pytest.mark.parametrize("is_used", [False, True])
+def test_survival_mentions_ocsp_only_if_clients_would_miss_it(
+    *, pauses_ocsp: bool, is_used: bool
+) -> None:
+    outlook = TakeoverOutlook("caretaker", pauses_ocsp=pauses_ocsp, is_ocsp_used=is_used)
+    outlook = with_succession(outlook, standby("nas"))
     view = status(standbys=(sample_primary_entry(), standby("nas", "ready")), takeover=outlook)
-    assert ("OCSP" in survival.describe(view).text) == pauses_ocsp
+    assert ("OCSP" in survival.describe(view).text) == (pauses_ocsp and is_used)
 
 
 def test_member_does_not_vouch_for_a_standby() -> None:

@@ -6,10 +6,11 @@ import pytest
 from broker.cli.commands.recovery.failover_forecast import FailoverForecast
 from broker.display.duration import Duration
 from broker.settings.sections import FailoverSettings
+from broker.status.takeover import predict_succession
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView
-from broker.wire.node import TakeoverMode, TakeoverOutlook
+from broker.wire.node import Succession, TakeoverMode, TakeoverOutlook
 from broker.wire.problems import HealthProblem, ProblemCode
 from tests.support.cli.sample_views import (
     DAY_S,
@@ -17,6 +18,7 @@ from tests.support.cli.sample_views import (
     sample_primary_entry,
     sample_standby_list,
     standby,
+    with_succession,
 )
 
 DRILL_REPORT = DrillReport(
@@ -46,8 +48,9 @@ def make_forecast_from_standby_list(
     view: StandbyListView, copy: DrillReport = DRILL_REPORT, **rules: object
 ) -> FailoverForecast:
     """Build a forecast from a `StandbyListView` and failover settings."""
-    outlook = TakeoverOutlook("automatic")
-    return FailoverForecast(view, copy, FailoverSettings(**rules), NOW, outlook)  # type: ignore[arg-type]  # named settings
+    settings = FailoverSettings(**rules)  # type: ignore[arg-type]  # named settings
+    succession = predict_succession(settings, view.lines, "automatic")
+    return FailoverForecast(view, copy, NOW, TakeoverOutlook("automatic", succession=succession))
 
 
 def find_forecast_step(prediction: FailoverForecast, name: str) -> DrillCheckResult:
@@ -154,12 +157,19 @@ def test_forecast_fails_without_ready_standby(state: str) -> None:
     assert find_forecast_step(prediction, "takeover time").state == "skip"
 
 
-def test_forecast_excludes_a_standby_that_is_missing_from_the_copied_ledger() -> None:
+def test_drill_warns_of_a_standby_that_is_missing_from_the_copied_ledger() -> None:
     prediction = make_failover_forecast(
         copy=msgspec.structs.replace(DRILL_REPORT, standbys=("pi",))
     )
     assert find_forecast_step(prediction, "standby nas").state == "warn"
-    assert find_forecast_step(prediction, "succession").state == "fail"
+
+
+def test_drill_takes_the_successor_and_the_time_from_the_broker() -> None:
+    outlook = TakeoverOutlook("automatic", succession=Succession("pi", takeover_ms=7_000))
+    prediction = make_failover_forecast(standby("nas"), standby("pi", rank=1))
+    prediction = msgspec.structs.replace(prediction, outlook=outlook)
+    assert "pi" in find_forecast_step(prediction, "succession").detail
+    assert "7 s" in find_forecast_step(prediction, "takeover time").detail
 
 
 @pytest.mark.parametrize(
@@ -174,13 +184,15 @@ def test_forecast_excludes_a_standby_that_is_missing_from_the_copied_ledger() ->
 def test_drill_follows_the_broker_however_many_hosts_are_enrolled(
     mode: TakeoverMode, state: str, takeover_ms: int | None
 ) -> None:
-    prediction = msgspec.structs.replace(make_failover_forecast(), outlook=TakeoverOutlook(mode))
+    prediction = msgspec.structs.replace(
+        make_failover_forecast(), outlook=with_succession(TakeoverOutlook(mode), standby("nas"))
+    )
     assert find_forecast_step(prediction, "takeover time").state == state
     assert prediction.takeover_ms == takeover_ms
 
 
 def test_drill_warns_if_the_broker_expects_ocsp_to_pause() -> None:
-    outlook = TakeoverOutlook("caretaker", pauses_ocsp=True)
+    outlook = with_succession(TakeoverOutlook("caretaker", pauses_ocsp=True), standby("nas"))
     prediction = msgspec.structs.replace(make_failover_forecast(), outlook=outlook)
     assert find_forecast_step(prediction, "OCSP").state == "warn"
 

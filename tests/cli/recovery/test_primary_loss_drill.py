@@ -24,13 +24,14 @@ from tests.support.cli.sample_views import (
     sample_standby_list,
     standby,
     status,
+    with_succession,
 )
 from tests.support.mesh.failover_drill_helpers import FailoverDrillTestMesh
 from tests.support.polling import eventually, list_child_pids
 
 LIST = ("GET", "/v1/standbys")
 STATUS = ("GET", "/v1/status?limit=1")
-AUTOMATIC = TakeoverOutlook("automatic")
+AUTOMATIC = with_succession(TakeoverOutlook("automatic"), standby("nas"))
 RECORD_DRILL = ("POST", "/v1/drills")
 
 EXPECTED_OUTPUT = """\
@@ -136,7 +137,9 @@ def test_drill_warns_if_sign_in_fails_on_a_key_holder(
 
 
 @pytest.mark.faults
-@pytest.mark.parametrize("outlook", [TakeoverOutlook("unwitnessed"), None])
+@pytest.mark.parametrize(
+    "outlook", [with_succession(TakeoverOutlook("unwitnessed"), standby("nas")), None]
+)
 def test_drill_promises_no_takeover_that_the_broker_does_not(
     console_with_ready_standby: FakeConsole, certmesh: Certmesh, outlook: TakeoverOutlook | None
 ) -> None:
@@ -152,6 +155,8 @@ def test_drill_fails_when_only_standby_is_locked(
     console_with_ready_standby.answer(
         *LIST, sample_standby_list(sample_primary_entry(), standby("nas", "locked", ca="locked"))
     )
+    outlook = with_succession(AUTOMATIC, standby("nas", "locked"))
+    console_with_ready_standby.answer(*STATUS, status(takeover=outlook))
     result = certmesh("drill", "primary-loss")
     assert result.status == Exit.FAILED
     lines = result.out.splitlines()

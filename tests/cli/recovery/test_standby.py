@@ -7,6 +7,7 @@ import shlex
 import pytest
 
 from broker.clock import wall_clock_s
+from broker.display.health import list_role_problems
 from broker.errors import (
     CALockedError,
     ForbiddenError,
@@ -23,9 +24,16 @@ from broker.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.events import RosterSyncRequested
 from broker.wire.facts import MergeConflict
-from broker.wire.failover import MergeConflictListView, PromotionAnswer, StepDownAnswer
+from broker.wire.failover import (
+    MergeConflictListView,
+    PromotionAnswer,
+    StandbyListView,
+    StepDownAnswer,
+)
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
 from broker.wire.ids import Role
+from broker.wire.node import TakeoverOutlook
+from broker.wire.problems import HealthProblem, ProblemCode
 from broker.wire.signed_statements import KeyHolderRoleReport
 from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
@@ -37,10 +45,12 @@ from tests.support.cli.sample_views import (
     sample_standby_list,
     standby,
 )
+from tests.support.cli.sample_views import status as sample_status
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh
 
 LIST = ("GET", "/v1/standbys")
+STATUS = ("GET", "/v1/status?limit=1")
 PROMOTE = ("POST", "/v1/standby/promote")
 STEP_DOWN = ("POST", "/v1/standby/step-down")
 NODE = ("GET", "/v1/node")
@@ -57,6 +67,15 @@ usb    member   nominated  -    -     -
 
 warning   standby pi is locked: the CA key is locked
 """
+
+
+def answer_list(console: FakeConsole, view: StandbyListView, *obstacles: HealthProblem) -> None:
+    """Answer with this list, and with the problems that a broker finds in it."""
+    powers = view.powers if view.host == view.primary else "full"
+    problems = tuple(list_role_problems(view.lines, powers, view.silent_ms // 1000, 0))
+    outlook = TakeoverOutlook("automatic", obstacles=obstacles)
+    console.answer(*LIST, view)
+    console.answer(*STATUS, sample_status(scope="mesh", problems=problems, takeover=outlook))
 
 
 def make_timestamp_minutes_ago(count: int) -> UnixSeconds:
@@ -78,7 +97,7 @@ def test_standby_list_shows_primary_then_standbys_in_failover_order(
         reason="the CA key is locked",
     )
     ready = standby("nas", last_heard_at=make_timestamp_minutes_ago(5))
-    console.answer(*LIST, sample_standby_list(nominated, locked, ready, sample_primary_entry()))
+    answer_list(console, sample_standby_list(nominated, locked, ready, sample_primary_entry()))
     result = certmesh("standby", "list")
     assert result.out == EXPECTED_OUTPUT
     assert result.status == Exit.ATTENTION
@@ -112,10 +131,11 @@ def test_standby_list_warns_about_silent_primary_and_blocked_takeover(
         silent_ms=72_000,
         withheld="lagging: row 40 of 41",
     )
-    console.answer(*LIST, view)
+    text = f"nas is blocked from taking over: {view.withheld}"
+    answer_list(console, view, HealthProblem(ProblemCode.STANDBY_BLOCKED, text))
     result = certmesh("standby", "list")
     assert "this host  nas   suspecting" in result.out
-    assert "warning   primary atlas has been offline for 72 s" in result.out
+    assert "warning   the primary has been offline for 72 s" in result.out
     assert "warning   nas is blocked from taking over: lagging: row 40 of 41" in result.out
     assert result.status == Exit.ATTENTION
     body = certmesh("standby", "list", "--json").body
@@ -124,38 +144,36 @@ def test_standby_list_warns_about_silent_primary_and_blocked_takeover(
     assert len(body["attention"]) == 2
 
 
-def test_standby_list_ignores_primary_silent_for_under_three_heartbeat_intervals(
+def test_standby_list_makes_no_judgment_of_its_own(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    """A short silence between the primary's heartbeats is normal."""
-    console.answer(*LIST, sample_standby_list(silent_ms=14_999))
+    console.answer(*LIST, sample_standby_list(silent_ms=72_000))
+    assert "error" in certmesh("standby", "list").err
+    console.answer(*STATUS, sample_status(scope="mesh"))
     assert certmesh("standby", "list").status == Exit.OK
-    console.answer(*LIST, sample_standby_list(silent_ms=15_000))
-    assert certmesh("standby", "list").status == Exit.ATTENTION
+
+
+def test_standby_list_shows_the_cause_of_an_unready_standby(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    view = sample_standby_list(sample_primary_entry(), standby("nas", "away"))
+    expired = tuple(HealthProblem(ProblemCode.MEMBER_EXPIRED, host, host) for host in ("nas", "pi"))
+    console.answer(*LIST, view)
+    console.answer(*STATUS, sample_status(scope="mesh", standbys=view.lines, problems=expired))
+    assert certmesh("standby", "list", "--json").body["attention"] == ["nas"]
 
 
 def test_standby_list_in_caretaker_mode_shows_restrictions_and_the_promote_command(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
     powers = "caretaker: the other key holder may still be running behind a network partition"
-    console.answer(
-        *LIST, sample_standby_list(sample_primary_entry(), powers=powers, phase="caretaking")
+    answer_list(
+        console, sample_standby_list(sample_primary_entry(), powers=powers, phase="caretaking")
     )
     result = certmesh("standby", "list")
     assert "enrollment, policy changes and role changes are refused" in result.out
     assert result.out.rstrip().partition("standby promote")[1]
     assert result.status == Exit.ATTENTION
-
-
-def test_standby_list_run_on_a_standby_shows_no_caretaker_mode_warning(
-    console: FakeConsole, certmesh: Certmesh
-) -> None:
-    powers = "following: another host is or may be the primary"
-    view = sample_standby_list(
-        sample_primary_entry(), standby("nas"), host="nas", phase="following", powers=powers
-    )
-    console.answer(*LIST, view)
-    assert certmesh("standby", "list").status == Exit.OK
 
 
 @pytest.mark.parametrize(
@@ -170,8 +188,9 @@ def test_standby_list_run_on_a_standby_shows_no_caretaker_mode_warning(
 def test_warning_about_lagging_standby_does_not_repeat_state_named_in_its_reason(
     reason: str, expected: str, console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    console.answer(
-        *LIST, sample_standby_list(sample_primary_entry(), standby("pi", "lagging", reason=reason))
+    answer_list(
+        console,
+        sample_standby_list(sample_primary_entry(), standby("pi", "lagging", reason=reason)),
     )
     assert f"warning   {expected}\n" in certmesh("standby", "list").out
 
@@ -187,7 +206,7 @@ UNREACHABLE_STANDBY = standby(
 def test_standby_list_shows_address_and_hint_for_unreachable_standby(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    console.answer(*LIST, sample_standby_list(sample_primary_entry(), UNREACHABLE_STANDBY))
+    answer_list(console, sample_standby_list(sample_primary_entry(), UNREACHABLE_STANDBY))
     result = certmesh("standby", "list")
     assert result.status == Exit.ATTENTION
     assert (
@@ -213,9 +232,9 @@ def test_nominate_wait_for_unreachable_standby_times_out_with_hint(
 def test_standby_list_counts_conflicts_awaiting_review(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    console.answer(*LIST, sample_standby_list(reviews=1))
+    answer_list(console, sample_standby_list(reviews=1))
     assert "1 item needs review: certmesh" in certmesh("standby", "list").out
-    console.answer(*LIST, sample_standby_list(reviews=2))
+    answer_list(console, sample_standby_list(reviews=2))
     result = certmesh("standby", "list")
     assert "2 items need review" in result.out
     assert result.status == Exit.ATTENTION

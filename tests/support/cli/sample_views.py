@@ -3,6 +3,8 @@
 from msgspec.structs import replace
 
 from broker.replication.logic.conflict_messages import describe_conflict
+from broker.settings.sections import FailoverSettings
+from broker.status.takeover import predict_succession
 from broker.units import UnixSeconds
 from broker.wire.approval import JoinApprovalRequest
 from broker.wire.authority import CAInfoView, KeySlotView
@@ -22,6 +24,7 @@ from broker.wire.node import (
     NodeView,
     OutageToleranceView,
     StatusView,
+    TakeoverOutlook,
 )
 
 NOW = UnixSeconds(1_795_440_000)
@@ -237,3 +240,9 @@ def approval(identity: str = "a1b2c3d4e5f6a7b8", host: str = "pi") -> JoinApprov
         expires_at=UnixSeconds(NOW + 60),
         state="pending",
     )
+
+
+def with_succession(outlook: TakeoverOutlook, *lines: StandbyListEntry) -> TakeoverOutlook:
+    """Add what a broker with default settings predicts for these key holders."""
+    succession = predict_succession(FailoverSettings(), lines, outlook.mode, outlook.database_host)
+    return replace(outlook, succession=succession)

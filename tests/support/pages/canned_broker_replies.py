@@ -84,6 +84,7 @@ from tests.support.cli.sample_views import (
     sample_standby_list,
     standby,
     status,
+    with_succession,
 )
 from tests.support.pages import sample_views as views
 from tests.support.pages.sample_views import make_audit_row, make_member_id
@@ -257,7 +258,7 @@ class SampleMesh:
             survives_until=expiry,
             own=self.members[0],
             standbys=self.holders,
-            takeover=TakeoverOutlook("automatic"),
+            takeover=with_succession(TakeoverOutlook("automatic"), *self.holders),
             outage=sample_outage_view(weakest="pi-4", survives_until=expiry),
             warnings=tuple(
                 f"{one.host} serves an old certificate (stale 3 h ago: {one.served_detail}): "

@@ -26,7 +26,6 @@ from broker.display import survival
 from broker.display.duration import format_duration
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
-from broker.settings import takeover
 from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.settings.shared import FEATURES, get_value
 from broker.wire.console_api import DrillCheckResult, DrillReport
@@ -171,13 +170,12 @@ def _forecast_failover(
         status = api.get("/v1/status?limit=1", StatusView)
     except MeshError as error:
         return None, (DrillCheckResult("succession", "fail", error.detail, error.hint),)
-    if status.takeover is None:
+    if status.takeover is None or status.takeover.succession is None:
         detail = "the broker gives no forecast; it may still be running an older release"
         return None, (DrillCheckResult("succession", "fail", detail, ctx.format_command("up")),)
     forecast = FailoverForecast(
         view,
         report,
-        takeover.get_for_successor(ctx.settings.failover, view.lines),
         wall_clock_s(),
         status.takeover,
         database_loss=survival.explain_database_loss(status),

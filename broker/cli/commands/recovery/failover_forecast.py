@@ -10,13 +10,12 @@ from types import MappingProxyType
 import msgspec
 
 from broker.display import root_key, standby_text, survival
-from broker.display.duration import format_age, format_duration, format_duration_exact
+from broker.display.duration import format_age, format_duration
 from broker.display.formatting import format_rfc3339
-from broker.settings.sections import FailoverSettings
 from broker.units import UnixSeconds
 from broker.wire.console_api import DrillCheckResult, DrillReport
 from broker.wire.failover import StandbyListEntry, StandbyListView
-from broker.wire.node import TakeoverOutlook
+from broker.wire.node import Succession, TakeoverOutlook
 from broker.wire.problems import HealthProblem, ProblemCode
 
 HINTS_BY_STATE: Mapping[str, str] = MappingProxyType(
@@ -43,7 +42,6 @@ class FailoverForecast(msgspec.Struct, frozen=True):
     Attributes:
         view: The failover order as this node sees it.
         report: The result of the simulated failover.
-        settings: The successor's `[failover]` settings.
         now: The current wall-clock time.
         outlook: The broker's forecast.
         database_loss: Why the ledger's database would be lost with the primary, or "".
@@ -52,38 +50,25 @@ class FailoverForecast(msgspec.Struct, frozen=True):
 
     view: StandbyListView
     report: DrillReport
-    settings: FailoverSettings
     now: UnixSeconds
     outlook: TakeoverOutlook
     database_loss: str = ""
     problems: tuple[HealthProblem, ...] = ()
 
     @property
+    def succession(self) -> Succession:
+        return self.outlook.succession or Succession()
+
+    @property
     def successor_standby(self) -> StandbyListEntry | None:
-        """The standby that would take over: the first ready one in the simulation's member list."""
-        known = set(self.report.standbys)
-        ready = (
-            standby
-            for standby in standby_text.sort_key_holders(self.view.lines)
-            if standby.state == "ready"
-        )
-        return next((standby for standby in ready if standby.host in known), None)
+        return self._find_standby(self.succession.host)
 
     @property
     def takeover_ms(self) -> int | None:
-        """The longest time without a primary after a crash; None without automatic failover."""
-        if (
-            self.successor_standby is None
-            or self.database_loss
-            or self._auto_failover_blocked_reason
-        ):
-            return None
-        settings = self.settings
-        staggers = (
-            len(standby_text.list_higher_ranked_offline(self.view.lines, self.successor_standby))
-            * settings.stagger.ms
-        )
-        return settings.grace.ms + staggers + standby_text.SUSPECT_TICKS * settings.tick.ms
+        return self.succession.takeover_ms
+
+    def _find_standby(self, host: str) -> StandbyListEntry | None:
+        return next((line for line in self.view.lines if line.host == host), None)
 
     def iter_drill_results(self) -> Iterator[DrillCheckResult]:
         """Yield the drill steps in display order."""
@@ -162,15 +147,9 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         if self.database_loss:
             hint = survival.DATABASE_HINT
             return DrillCheckResult("succession", "fail", self.database_loss, hint)
-        if self._unreachable_higher_priority_standby is not None:
-            detail = (
-                f"{self._unreachable_higher_priority_standby.host} would take over first, but "
-                "other hosts "
-                "cannot reach it"
-            )
-            return DrillCheckResult(
-                "succession", "fail", detail, self._unreachable_higher_priority_standby.hint
-            )
+        if unreachable := self._find_standby(self.succession.unreachable):
+            detail = f"{unreachable.host} would take over first, but other hosts cannot reach it"
+            return DrillCheckResult("succession", "fail", detail, unreachable.hint)
         warnings = [
             standby_text.describe_primary_restrictions(self.view, "certmesh standby promote"),
             self.view.withheld,
@@ -179,53 +158,17 @@ class FailoverForecast(msgspec.Struct, frozen=True):
             return DrillCheckResult("succession", "warn", warning, "certmesh standby list")
         return DrillCheckResult("succession", "ok", f"{self.successor_standby.host} is next")
 
-    @property
-    def _unreachable_higher_priority_standby(self) -> StandbyListEntry | None:
-        """A standby that would take over before the successor but cannot be reached."""
-        rank = self.successor_standby.rank if self.successor_standby is not None else 0
-        unreachable = (
-            standby
-            for standby in standby_text.list_standbys(self.view.lines)
-            if standby.state == "unreachable"
-        )
-        return next((standby for standby in unreachable if standby.rank < rank), None)
-
-    @property
-    def _auto_failover_blocked_reason(self) -> str:
-        """The reason why failover would not happen automatically, or "" if it would."""
-        if self.outlook.mode == "unwitnessed":
-            return (
-                "too few other hosts are online to confirm a failure, so an operator must "
-                "promote a standby"
-            )
-        if self.outlook.mode == "manual":
-            setting = "mode is manual" if self.settings.mode == "manual" else "lone_pair is wait"
-            return f"failover.{setting}, so an operator must promote a standby"
-        return ""
-
     def _build_takeover_time_result(self) -> DrillCheckResult:
         """Return the drill result that says how long a failover would take at most."""
-        takeover_ms, successor, settings = self.takeover_ms, self.successor_standby, self.settings
+        takeover_ms, successor = self.takeover_ms, self.successor_standby
         if successor is None or self.database_loss:
             return DrillCheckResult("takeover time", "skip", "no standby can take over")
         if takeover_ms is None:
             hint = f"certmesh standby promote, on {successor.host}"
             if self.outlook.mode == "unwitnessed":
                 hint = "start or add a host; to see which are offline: certmesh host list"
-            return DrillCheckResult(
-                "takeover time", "fail", self._auto_failover_blocked_reason, hint
-            )
-        silent = standby_text.list_higher_ranked_offline(self.view.lines, successor)
-        staggers = (
-            f" + stagger {format_duration_exact(settings.stagger.ms)} for each of "
-            f"{', '.join(silent)}"
-        )
-        detail = (
-            f"at most {format_duration(takeover_ms / 1000)}: "
-            f"grace {format_duration_exact(settings.grace.ms)}"
-            f"{staggers if silent else ''}"
-            f" + {standby_text.SUSPECT_TICKS} ticks of {format_duration_exact(settings.tick.ms)}"
-        )
+            return DrillCheckResult("takeover time", "fail", self.succession.detail, hint)
+        detail = f"at most {format_duration(takeover_ms / 1000)}: {self.succession.detail}"
         if self.outlook.mode == "caretaker":
             hint = (
                 "keep a third host online, or after a failover run on the new primary: "

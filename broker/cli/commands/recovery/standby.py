@@ -44,6 +44,7 @@ STEP_DOWN_WAIT = Duration(15_000)
 
 ROLE_CODES = frozenset(
     {
+        ProblemCode.LEDGER_UNWRITABLE,
         ProblemCode.PRIMARY_RESTRICTED,
         ProblemCode.PRIMARY_SILENT,
         ProblemCode.STANDBY_INCOMPLETE,
@@ -63,12 +64,7 @@ def list_(ctx: CLIContext) -> int:
     """Show the standbys in failover order. Exits with status 3 if any of them needs attention."""
     removal.warn_if_outdated(ctx)
     view = ctx.create_api_client().call(ListStandbys())
-    confirm = ctx.format_command("standby promote")
-    problems = list(
-        standby_text.collect_failover_warnings(view, ctx.settings.failover.tick.ms, confirm)
-    )
-    if reported := _fetch_role_problems(ctx):
-        problems = [*reported, *(p for p in problems if p.code not in ROLE_CODES)]
+    problems = _fetch_role_problems(ctx)
     if view.reviews:
         phrase = "item needs" if view.reviews == 1 else "items need"
         text = f"{view.reviews} {phrase} review: {ctx.format_command('review list')}"
@@ -84,16 +80,16 @@ def list_(ctx: CLIContext) -> int:
 
 def _fetch_role_problems(ctx: CLIContext) -> list[Problem]:
     """Return the broker's problems with the key holders, which combine those of one cause."""
-    try:
-        status = ctx.create_api_client().get("/v1/status?limit=1", StatusView)
-    except MeshError:
-        return []
+    status = ctx.create_api_client().get("/v1/status?limit=1", StatusView)
     found = health.collect_health_problems(
         status, ctx.settings.failover.tick.ms, ctx.format_command
     )
-    return [
-        Problem(p.code, p.text, p.subject) for p in found if p.code in ROLE_CODES and not p.node
-    ]
+    unready = {line.host for line in standby_text.list_unready_standbys(status.standbys)}
+    shown = [p for p in found if p.code in ROLE_CODES and not p.node]
+    # For a standby that is offline and has expired, the broker lists only the expiry.
+    shown += (p for p in found if p.code == ProblemCode.MEMBER_EXPIRED and p.subject in unready)
+    shown += status.takeover.obstacles if status.takeover else ()
+    return [Problem(p.code, p.text, p.subject) for p in shown]
 
 
 def _print_standbys(ctx: CLIContext, view: StandbyListView, warnings: list[str]) -> None:
