@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from broker.authority import expiry_dates
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.ledger.rows import CertificateRow, MemberRow
+from broker.node import duties
 from broker.node.logic.certificate import DeploymentStatusInputs, compute_deployment_status
 from broker.node.logic.presence import compute_member_liveness_state
 from broker.node.presence import compute_possibly_online_timeout_s, get_last_seen_time, is_overdue
@@ -13,6 +14,7 @@ from broker.renewal import deployment_reports, due_renewals
 from broker.roster.state import RosterState
 from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.expiry_dates import EarliestHostExpiry, find_earliest_expiry
+from broker.wire.ids import Role
 from broker.wire.node import MemberListEntry
 
 
@@ -39,7 +41,7 @@ class MemberSummaryBuilder:
             self._build_deployment_status_inputs(row, certificate, seen_at), self._now
         )
         presence = self._roster.node.presence.get(row.member_id)
-        timer_s = presence.timer_s if presence else 0
+        timer_s = presence.timer_s if presence else self._get_journaled_timer_s(row)
         state = compute_member_liveness_state(
             seen_at,
             self._now,
@@ -48,10 +50,13 @@ class MemberSummaryBuilder:
         )
         if timer_s and state == "up":
             state = "timer"
+        elif timer_s and state == "new":  # it has only reported to an earlier primary
+            is_late = is_overdue(self._roster.node, None, self._silent_s, row, self._now)
+            state = "away" if is_late else "timer"
         return MemberListEntry(
             host=row.host,
             member_id=row.member_id,
-            role=row.role,
+            role=self._get_current_role(row),
             state=state if active else "revoked",
             serial=row.current_serial,
             not_before=UnixSeconds(certificate.not_before) if certificate else None,
@@ -82,6 +87,19 @@ class MemberSummaryBuilder:
 
     def _get_member_heartbeat_timeout_s(self, row: MemberRow) -> int:
         return self._roster.node.presence.get_timeout_s(row.member_id, self._silent_s)
+
+    def _get_journaled_timer_s(self, row: MemberRow) -> int:
+        record = duties.read_journal(self._roster.node).get(row.member_id)
+        return record.duties.timer_s if record else 0
+
+    def _get_current_role(self, row: MemberRow) -> Role:
+        """Prefer the election's roles, because this node's journal may lack the last change."""
+        node = self._roster.node
+        leader = node.election.leader if node.election else None
+        if leader is None or row.state != "active" or row.role == "member":
+            return row.role
+        is_primary = node.role == "primary" if row.host == node.host else row.host == leader.host
+        return "primary" if is_primary else "standby"
 
     def _get_planned_renewal_time(self, certificate: CertificateRow) -> UnixSeconds:
         """Return the renewal time to display, the same one that the host itself shows.

@@ -21,6 +21,7 @@ from broker.wire.node import GetStatus, StatusView
 from broker.wire.problems import Problem, ProblemCode
 from broker.wire.revocation_checks import GetCheckState, ListCheckingNodes, ReportSites
 from broker.wire.roster import GetMember, RevokeMember
+from broker.wire.ssh import RevokeSSHUser
 from broker.wire.ssh_trust import UNCHECKED, SSHHostReport
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.notification_helpers import (
@@ -173,6 +174,27 @@ def test_new_primary_does_not_wait_again_for_a_dead_timer_member(mesh):
     let_time_pass(mesh, 4 * 3_600)
     replace_primary_while_nas_is_off(mesh)
     assert list_codes(mesh["birch"]) == ["member.offline"]
+
+
+def test_new_primary_lists_a_timer_member_that_it_never_heard_from(mesh):
+    mesh.timers["nas"] = 3_600
+    serve(mesh)
+    replace_primary_while_nas_is_off(mesh)
+    for state in ("timer", "away"):
+        assert mesh["birch"].ask(Service.CONSOLE, GetMember("nas"), Reply).member.state == state
+        let_time_pass(mesh, 4 * 3_600)
+
+
+def test_timer_member_that_lacks_an_ssh_revocation_is_a_problem(mesh):
+    mesh.timers["nas"] = 3_600
+    sign_user(mesh["atlas"], "bob", make_ssh_public_key())
+    admit_users(mesh)
+    mesh.run(3_000)
+    mesh["nas"].down = True
+    assert list_codes(mesh["atlas"]) == []
+    mesh["atlas"].ask(Service.CONSOLE, RevokeSSHUser("bob", operator="ann"), Reply)
+    let_time_pass(mesh, 61)
+    assert list_codes(mesh["atlas"]) == ["revocation.unenforced"]
 
 
 def test_restart_does_not_announce_that_ssh_works(mesh):

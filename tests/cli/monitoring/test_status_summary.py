@@ -8,8 +8,11 @@ import pytest
 
 from broker.display import health, survival
 from broker.runtime.exit_codes import Exit
+from broker.wire.base import Reply
 from broker.wire.deployments import DeploymentReport, DeploymentsView
-from broker.wire.node import TakeoverOutlook
+from broker.wire.failover import StepDown
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView, TakeoverOutlook
 from broker.wire.problems import HealthProblem
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
@@ -152,3 +155,28 @@ def test_member_does_not_vouch_for_a_standby() -> None:
 )
 def test_remedy_is_shown_once(text: str, expected: tuple[str, str]) -> None:
     assert health.split_remedy(HealthProblem("x", text, remedy="certmesh ps")) == expected
+
+
+@pytest.mark.long
+def test_hosts_have_the_roles_of_the_election(
+    real_mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real_mesh.nominate_standby("nas")
+    real_mesh.run(3_000)
+    atlas, sync = real_mesh["atlas"], real_mesh.sync
+    monkeypatch.setattr(real_mesh, "sync", lambda one: "" if one is atlas else sync(one))
+    atlas.ask(Service.CONSOLE, StepDown("ann", "nas"), Reply)
+    real_mesh.run(4_000)
+    assert atlas.broker.ledger.member_by_host("atlas").role == "primary"
+    view = atlas.ask(Service.CONSOLE, GetStatus(), StatusView)
+    assert {one.host: one.role for one in view.members} == {"atlas": "standby", "nas": "primary"}
+
+
+def test_headline_names_no_primary_that_the_election_lacks(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    view = status(
+        node=node(host="nas", role="standby"), standbys=(standby("atlas"), standby("nas"))
+    )
+    console.answer("GET", "/v1/status?*", view)
+    assert "atlas" not in certmesh("status").out.splitlines()[0]

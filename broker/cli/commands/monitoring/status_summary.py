@@ -62,6 +62,8 @@ def _describe_role(view: StatusView, primary: str) -> str:
         return f"{node.host} is the primary by its own records, but is not serving as the CA"
     if node.role == "primary":
         return f"{node.host} is the primary"
+    if view.standbys:  # `primary` may only be the host that this one joined through
+        primary = next((line.host for line in view.standbys if line.role == "primary"), "")
     leader = "the primary is unknown" if primary in {"", node.host} else f"{primary} is the primary"
     return f"{node.host} is a {node.role}, and {leader}"
 
