@@ -126,7 +126,8 @@ class Report:
     Without `has_match`, the revocation matched nobody or failed in part, so no host counts as
     enforcing it. Hosts that lack it are still named, because it covers certificates that the CA may
     have lost.
-    The operator has chosen to `keep` some names, so they get no warning.
+    The operator has chosen to `keep` some names, so they get no warning. If the command is about a
+    `revoked_host`, that host is not shown as an earlier installation.
     """
 
     def __init__(
@@ -136,9 +137,11 @@ class Report:
         *,
         has_match: bool = True,
         keep: tuple[str, ...] = (),
+        revoked_host: str = "",
     ) -> None:
         self._ctx, self._wait_ms, self._has_match = ctx, wait_ms, has_match
         self._keep = keep
+        self._revoked_host = revoked_host
         self._parts: dict[str, Any] = {}
         self.checks: checking_nodes.CheckReach | None = None
 
@@ -203,9 +206,10 @@ class Report:
         """The CA cannot tell whether they still run, because they need not know its address."""
         hosts = self._ctx.create_api_client().call(wire.GetEnforcement()).former_hosts
         self._parts["former_hosts"] = hosts
-        if hosts and not self._ctx.json:
+        others = [host for host in hosts if host != self._revoked_host]
+        if others and not self._ctx.json:
             self._ctx.screen.line(
-                f"not counted: earlier installations on {abbreviate_list(hosts)}, which were "
+                f"not counted: earlier installations on {abbreviate_list(others)}, which were "
                 "revoked or replaced and get no revocations; switch off any that still runs"
             )
 

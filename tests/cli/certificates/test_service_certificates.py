@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
+from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.root_command import root
 from broker.cli.service.unit import ROOT_VARIABLE
 from broker.deploy import files
@@ -290,3 +291,16 @@ def test_cert_add_manages_only_its_own_trust_store(home, service_certificates_di
     assert read_config(service_certificates_dir, "wiki").truststore == is_ours
     run_cli_command(home, "cert", "remove", "wiki")
     assert store.exists() != is_ours
+
+
+def test_cert_list_lets_the_node_learn_of_an_approval(
+    certmesh: Certmesh, service_certificates_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service_certificates_dir.mkdir(parents=True)
+    config = msgspec.json.encode(ServiceCertificateConfig("wiki"))
+    (service_certificates_dir / "wiki.json").write_bytes(config)
+    report = DeploymentReport("wiki", "unknown", "issue", "needs approval")
+    pending = iter([ServiceStatus(report, awaits_approval=True)] * 2)
+    installed = ServiceStatus(DeploymentReport("wiki", "installed"))
+    monkeypatch.setattr(ServiceFiles, "read_status", lambda _self: next(pending, installed))
+    assert certmesh("cert", "list").status == Exit.OK

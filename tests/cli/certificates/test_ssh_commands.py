@@ -181,7 +181,7 @@ def test_ssh_revoke_names_the_revoked_hosts_that_it_does_not_count(certmesh, rea
     revoke = ("ssh", "revoke", "alice", "--yes")
     assert "not counted" not in certmesh(*revoke).out
     real_mesh["nas"].down = True
-    certmesh("member", "revoke", "nas", "--yes")
+    assert "not counted" not in certmesh("member", "revoke", "nas", "--yes").out
     assert "not counted" in certmesh(*revoke).out
     assert certmesh(*revoke, "--json").body["enforcement"]["former_hosts"] == ["nas"]
     certmesh("guest", "make", "phone", "--use", "client", "-o", str(tmp_path / "phone.pem"))

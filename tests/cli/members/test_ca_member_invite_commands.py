@@ -11,8 +11,9 @@ import msgspec
 import pytest
 
 from broker.cli.commands.members.invite import iter_reachability_warnings
+from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
-from broker.errors import CALockedError
+from broker.errors import CALockedError, NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
@@ -480,3 +481,20 @@ def test_approval_approve_by_host_can_be_repeated(certmesh: Certmesh) -> None:
     for _ in range(2):
         result = certmesh("approval", "approve", "pi", "--reason", "mine")
         assert (result.status, result.out) == (Exit.OK, "pi: approved\n")
+
+
+def test_member_revoke_without_certificates_prints_no_empty_list(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    console.answer("POST", REVOKE, msgspec.structs.replace(make_revocation_reply(), serials=()))
+    assert "no unexpired certificate" in certmesh("host", "revoke", "nas", "--yes").out
+
+
+def test_member_revoke_fails_before_it_prompts(
+    console: FakeConsole, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CLIContext, "is_interactive", True)
+    console.set_error_reply("POST", REVOKE, NotPrimaryError("ask atlas"), 503)
+    result = certmesh("host", "revoke", "nas", typed="y\n")
+    assert "ask atlas" in result.err
+    assert "Permanently" not in result.err

@@ -22,6 +22,7 @@ from contrib.generate.documents import render_root_help
 from tests.support.cli.cli_runner import COMMAND, Certmesh, run_cli_on_pseudo_terminal
 from tests.support.cli.fake_console import FakeConsole
 from tests.support.cli.sample_views import authority, node
+from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.polling import PATIENCE_S, eventually
 from tests.support.workers.hook_helpers import is_process_running
 
@@ -127,12 +128,13 @@ def test_passphrase_prompt_does_not_echo(console: FakeConsole, member_home: Path
     assert b"six words of mine" in console.asked[0].body
 
 
-def test_member_revoke_prompt_defaults_to_no(console: FakeConsole, member_home: Paths) -> None:
-    words = ("--home", str(member_home.home), "member", "revoke", "nas")
+def test_member_revoke_prompt_defaults_to_no(real_mesh: InProcessMesh) -> None:
+    broker = real_mesh["atlas"].broker
+    words = ("--home", str(broker.paths.home), "member", "revoke", "nas")
     status, shown = run_cli_on_pseudo_terminal(words, b"\n")
     assert status == Exit.FAILED
     assert b"nothing was revoked" in shown
-    assert {request.method for request in console.asked} <= {"GET"}
+    assert broker.ledger.member_by_host("nas").state == "active"
 
 
 def write_stub_supervisord_conf(paths: Paths, programs: dict[str, str]) -> None:

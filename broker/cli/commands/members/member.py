@@ -19,7 +19,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
 from broker.display import theft_text
 from broker.display.duration import Duration, format_time_left
-from broker.display.formatting import format_rfc3339, short_id
+from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
@@ -165,6 +165,7 @@ def revoke(
         return _report_theft_of_replaced(ctx, request)
     _note_services(ctx, host)
     if not dry_run:
+        _check_before_prompt(ctx, request)
         ctx.confirm(f"Permanently revoke {host} and all its certificates?", "nothing was revoked")
     api = ctx.create_api_client()
     revoked = ctx.unless_done(lambda: api.call(request))
@@ -182,9 +183,8 @@ def revoke(
             to_json_value(answer) | {"changed": revoked is not None, "dry_run": dry_run} | report,
         )
         return status
-    count_text = f"{len(answer.serials)} certificate{'s' if len(answer.serials) != 1 else ''}"
     verb = "revoked" if revoked is None or not dry_run else "would be revoked"
-    ctx.screen.line(f"{answer.host} {verb}: {count_text} ({', '.join(answer.serials) or '-'})")
+    ctx.screen.line(f"{answer.host} {verb}: {_describe_serials(answer.serials)}")
     for fingerprint in answer.ssh_keys:
         ctx.screen.line(f"SSH host key {fingerprint} {verb}")
     if not dry_run:
@@ -206,6 +206,23 @@ def revoke(
         )
     _report_ca_key(ctx, answer)
     return status
+
+
+def _check_before_prompt(ctx: CLIContext, request: RevokeMember | RenameMember) -> None:
+    """Raise the error of a dry run, so that nobody has to confirm a request that will fail."""
+    if ctx.yes or ctx.print_request or not ctx.is_interactive:
+        return
+    try:
+        ctx.create_api_client().call(replace(request, dry_run=True))
+    except MeshError as error:
+        if not error.already:
+            raise
+
+
+def _describe_serials(serials: tuple[str, ...]) -> str:
+    if not serials:
+        return "the CA knows of no unexpired certificate for it"
+    return f"{format_count(len(serials), 'certificate')} ({', '.join(serials)})"
 
 
 def _report_theft_of_replaced(ctx: CLIContext, request: RevokeMember) -> int:
@@ -300,6 +317,7 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
     """Rename a host. It keeps its identity and renews its certificate automatically."""
     question = f"Rename {host} to {new_host}? Clients will have to use the new name."
     if not dry_run:
+        _check_before_prompt(ctx, RenameMember(host, new_host))
         ctx.confirm(question)
     api = ctx.create_api_client()
     view = ctx.unless_done(lambda: api.call(RenameMember(host, new_host, dry_run=dry_run)))
@@ -390,7 +408,7 @@ def wait_until_nodes_enforce_revocation(
 def _report_enforcement(
     ctx: CLIContext, answer: RevocationAnswer, wait_ms: int | None
 ) -> dict[str, Any]:
-    report = enforcement.Report(ctx, wait_ms)
+    report = enforcement.Report(ctx, wait_ms, revoked_host=answer.host)
     report.add("nodes", Reach(answer.enforced_by, answer.lacking, answer.away), answer.members)
     if answer.standbys and not ctx.json:
         count = "1 standby" if answer.standbys == 1 else f"{answer.standbys} standbys"

@@ -43,6 +43,8 @@ REQUEST_TIMEOUT_MS = 30_000
 """The node looks at its service certificates every few seconds."""
 APPROVAL_TIMEOUT_MS = 900_000
 """How long a person at a terminal waits for an operator."""
+DECISION_WAIT_MS = 3_000
+"""The node learns within this time that a recent request was approved or denied."""
 
 
 class ServiceFiles(msgspec.Struct, frozen=True):
@@ -269,6 +271,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
 def print_service_certificates(ctx: CLIContext) -> int:
     """List the service certificates on this host, and return 3 if any of them needs attention."""
     services = ServiceFiles.open(ctx, ctx.create_api_client())
+    is_decided = _wait_for_decisions(services)
     rows = build_rows(ctx, services, services.list_labels())
     added = [row for row in rows if row["names"] or not row["refusal"]]
     if ctx.json:
@@ -297,7 +300,19 @@ def print_service_certificates(ctx: CLIContext) -> int:
             ctx.screen.report(
                 ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]
             )
+    if not is_decided and not ctx.json:
+        ctx.screen.print_note("if you have just approved it, this host finishes at its next check")
     return Exit.ATTENTION if any(row["trouble"] for row in rows) else Exit.OK
+
+
+def _wait_for_decisions(services: ServiceFiles) -> bool:
+    """Let the node ask once more about pending requests, and return whether none is left."""
+    listed = [replace(services, label=label) for label in services.list_labels()]
+
+    def poll() -> bool | None:
+        return None if any(one.read_status().awaits_approval for one in listed) else True
+
+    return bool(poll_until_result_or_timeout(poll, DECISION_WAIT_MS))
 
 
 def build_rows(ctx: CLIContext, services: ServiceFiles, labels: list[str]) -> list[dict[str, Any]]:
