@@ -23,6 +23,7 @@ from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
+from broker.wire.api import APIRequest
 from broker.wire.enforcement import Reach
 from broker.wire.problems import ProblemCode
 from broker.wire.roster import (
@@ -165,7 +166,7 @@ def revoke(
         return _report_theft_of_replaced(ctx, request)
     _note_services(ctx, host)
     if not dry_run:
-        _check_before_prompt(ctx, request)
+        _check_before_prompt(ctx, replace(request, dry_run=True))
         ctx.confirm(f"Permanently revoke {host} and all its certificates?", "nothing was revoked")
     api = ctx.create_api_client()
     revoked = ctx.unless_done(lambda: api.call(request))
@@ -208,12 +209,12 @@ def revoke(
     return status
 
 
-def _check_before_prompt(ctx: CLIContext, request: RevokeMember | RenameMember) -> None:
+def _check_before_prompt(ctx: CLIContext, dry_run: APIRequest[Any]) -> None:
     """Raise the error of a dry run, so that nobody has to confirm a request that will fail."""
     if ctx.yes or ctx.print_request or not ctx.is_interactive:
         return
     try:
-        ctx.create_api_client().call(replace(request, dry_run=True))
+        ctx.create_api_client().call(dry_run)
     except MeshError as error:
         if not error.already:
             raise
@@ -317,7 +318,7 @@ def rename(ctx: CLIContext, *, host: str, new_host: str, dry_run: bool) -> int:
     """Rename a host. It keeps its identity and renews its certificate automatically."""
     question = f"Rename {host} to {new_host}? Clients will have to use the new name."
     if not dry_run:
-        _check_before_prompt(ctx, RenameMember(host, new_host))
+        _check_before_prompt(ctx, RenameMember(host, new_host, dry_run=True))
         ctx.confirm(question)
     api = ctx.create_api_client()
     view = ctx.unless_done(lambda: api.call(RenameMember(host, new_host, dry_run=dry_run)))
