@@ -1,6 +1,6 @@
 """Track which hosts are switched off, so that their silence is not taken for a partition.
 
-Both findings are persisted, and last until a message contradicts them.
+The findings are persisted, and last until a message contradicts them.
 """
 
 from collections.abc import Container
@@ -18,6 +18,8 @@ class Attendance:
         sole_peer: The key holder that stayed in contact while neither of the two heard from any
             other host, or "". A node that loses all of its peers at once has none.
         stopped: The key holders that announced a shutdown, each with its broker's instance ID.
+        is_back_alone: This node was shut down cleanly, and has heard nobody since it started. The
+            others may have been switched off meanwhile.
     """
 
     def __init__(
@@ -27,13 +29,31 @@ class Attendance:
         is_current = not persisted.contested  # a backup does not show who is running now
         self.sole_peer = persisted.sole_peer if is_current else ""
         self.stopped = dict(persisted.stopped) if is_current else {}
+        self.is_back_alone = persisted.clean_stop and is_current
+        self._is_stopping = False
         self._instances: dict[str, str] = {}
         self._last_host = ""
         self._last_contact_ms = self._exclusive_since_ms = now_ms
 
+    @property
+    def clean_stop(self) -> bool:
+        """Whether the next start counts as a return from a clean shutdown."""
+        return self._is_stopping or self.is_back_alone
+
+    def record_own_stop(self, now_ms: Millis, *, rivals_down: bool) -> None:
+        """Record a clean shutdown, unless this node is cut off from a possible primary.
+
+        Otherwise, rebooting a standby to repair its network would make it take over.
+        """
+        if rivals_down or (self._last_host and not self._is_isolated(now_ms)):
+            self._is_stopping = True
+
+    def _is_isolated(self, now_ms: Millis) -> bool:
+        return now_ms - self._last_contact_ms > self._timing.isolation_threshold_ms
+
     def record_contact(self, host: str, now_ms: Millis) -> None:
-        was_isolated = now_ms - self._last_contact_ms > self._timing.isolation_threshold_ms
-        if was_isolated or host != self._last_host:
+        self.is_back_alone = False
+        if self._is_isolated(now_ms) or host != self._last_host:
             self._exclusive_since_ms = now_ms
         if host != self.sole_peer:
             self.sole_peer = ""

@@ -137,6 +137,7 @@ class Election:
             vouched=self._operator_confirmed,
             sole_peer=self.attendance.sole_peer,
             stopped=tuple(self.attendance.stopped.items()),
+            clean_stop=self.attendance.clean_stop,
         )
 
     def is_promotion_requested(self, now_ms: Millis) -> bool:
@@ -256,6 +257,10 @@ class Election:
         """Return whether the other key holders are down, by their own word or an operator's."""
         rivals = inputs.get_key_holders_except(self.host)
         return self._operator_confirmed or rivals <= self.attendance.stopped.keys()
+
+    def record_own_stop(self, inputs: ElectionInputs, now_ms: Millis) -> None:
+        """Record that this node is shutting down. The caller must then persist the state."""
+        self.attendance.record_own_stop(now_ms, rivals_down=self.are_rivals_known_down(inputs))
 
     def record_certificate_rejection(self, now_ms: Millis) -> None:
         """Record that a running key holder turned away this node's expired certificate."""
@@ -567,7 +572,13 @@ class Election:
 
     def _judge_silence(self, inputs: ElectionInputs, now_ms: Millis) -> verdict.Verdict:
         witnesses = self._find_nodes_heard_since_outage(now_ms)
-        return verdict.judge(self.config, inputs, witnesses, self.attendance.sole_peer)
+        others_away = self._are_others_away(self.host)
+        return verdict.judge(self.config, inputs, witnesses, others_away=others_away)
+
+    def _are_others_away(self, standby: str) -> bool:
+        """Return whether `standby` expects no witness, as far as this node knows."""
+        is_back_alone = standby == self.host and self.attendance.is_back_alone
+        return is_back_alone or bool(self.attendance.sole_peer)
 
     def forecast(
         self, config: ElectionConfig, inputs: ElectionInputs, successor: str, online: Iterable[str]
@@ -577,9 +588,10 @@ class Election:
         `config` has that standby's settings, and `online` the hosts that can reach it.
         """
         primary = self.leader.host if self.leader else ""
-        sole_peer = self.attendance.sole_peer
+        if self._are_others_away(successor):
+            return verdict.judge(config, inputs, (), others_away=True).mode
         witnesses = set(online) - {primary, successor, *self.attendance.stopped}
-        return verdict.judge(config, inputs, () if sole_peer else witnesses, sole_peer).mode
+        return verdict.judge(config, inputs, witnesses, others_away=False).mode
 
     def _find_nodes_heard_since_outage(self, now_ms: Millis) -> frozenset[str]:
         """Return the nodes that were in contact after the primary stopped responding."""

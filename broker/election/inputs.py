@@ -169,7 +169,7 @@ class PersistedElectionState(Body, frozen=True):
         contested: Another node may have rows with this node's next sequence numbers (after a
             restore, or a shared term), so it may serve again only in a new term.
         vouched: An operator confirmed that the unreachable nodes are down.
-        sole_peer: See `broker.election.attendance`, also for `stopped`.
+        sole_peer: See `broker.election.attendance`, also for `stopped` and `clean_stop`.
     """
 
     phase: Text
@@ -185,3 +185,4 @@ class PersistedElectionState(Body, frozen=True):
     vouched: bool = False
     sole_peer: Text = ""
     stopped: tuple[tuple[Text, Text], ...] = ()
+    clean_stop: bool = False

@@ -18,14 +18,14 @@ class Verdict(NamedTuple):
 
 
 def judge(
-    config: ElectionConfig, inputs: ElectionInputs, witnesses: Collection[str], sole_peer: str
+    config: ElectionConfig, inputs: ElectionInputs, witnesses: Collection[str], *, others_away: bool
 ) -> Verdict:
     """Judge the primary's silence.
 
     `witnesses` are the nodes that contact the standby after the primary stopped responding, which
     shows that the standby is not the isolated one. Earlier contact proves nothing, because an
-    isolated node loses contact with all nodes at about the same time. With a `sole_peer`, all
-    other hosts were away beforehand, so the rules of a two-node mesh apply.
+    isolated node loses contact with all nodes at about the same time. With `others_away`, all
+    other hosts count as switched off, so the rules of a two-node mesh apply.
     """
     if config.mode == "manual":
         return Verdict("manual", "failover.mode is manual")
@@ -33,7 +33,7 @@ def judge(
         shortage = _explain_missing_witnesses(config, inputs, witnesses)
         if not shortage:
             return Verdict("automatic")
-        if not sole_peer:
+        if not others_away:
             return Verdict("unwitnessed", shortage)
     if config.lone_pair == "wait":
         return Verdict("manual", "lone pair")

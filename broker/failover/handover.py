@@ -120,12 +120,15 @@ def prepare_for_shutdown(failover: FailoverState, batch: Batch, now_ms: Millis) 
         node.set_shutdown("restart" if restart_note.take(failover.paths) else "stop")
     if node.shutdown == "restart" or election is None or node.role == "member":
         return ""
+    if not failover.ledger.is_shared:  # a lease needs no witness, and the database may be down
+        election.record_own_stop(node.get_election_inputs(), now_ms)
     batch.publish(RoleChanged(node.role, node.term))
-    if not node.is_active_primary or election.write_blocker(node.get_election_inputs(), now_ms):
-        return ""
-    successor = next(iter(list_ready_standbys(failover, now_ms)), "")
+    successor = ""
+    if node.is_active_primary and not election.write_blocker(node.get_election_inputs(), now_ms):
+        successor = next(iter(list_ready_standbys(failover, now_ms)), "")
     if successor:
         resign_as_primary(failover, batch, successor, now_ms)
+    save_election_state_if_changed(failover, batch)
     return successor
 
 

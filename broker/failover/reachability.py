@@ -52,13 +52,18 @@ def update_probe_history(
     for probe in sightings:
         if probe.host in holders:
             before = histories.get(probe.host) or ProbeHistory(now_ms)
-            is_blocked = probe.unreached and not _has_host_gone_silent(failover, probe.host, now_ms)
+            is_blocked = probe.unreached and not (
+                _has_host_gone_silent(failover, probe.host, now_ms)
+                or _has_stopped_since(failover, probe.host, before)
+            )
             excused_ms = before.excused_ms if is_blocked else now_ms
             is_absent = probe.unreached and not (is_blocked and probe.host in failover.role_reports)
             absent_ms = now_ms if is_absent else before.absent_ms
             history = ProbeHistory(
                 before.since_ms, excused_ms, probe.unreached, probe.unreached_here, absent_ms
             )
+            if report := failover.role_reports.get(probe.host):
+                history = replace(history, life=report.life)
             if probe.refusal in _OWN_FAULTS:
                 history = replace(history, fault=probe.error, fault_ms=before.fault_ms or now_ms)
             elif probe.claim is None:
@@ -72,6 +77,12 @@ def _has_host_gone_silent(failover: FailoverState, host: str, now_ms: Millis) ->
     if election is None or heard_ms is None:
         return False
     return now_ms - heard_ms >= election.config.timing.suspect_primary_after_ms
+
+
+def _has_stopped_since(failover: FailoverState, host: str, history: ProbeHistory) -> bool:
+    """Return whether a shutdown or a restart of `host` explains the failed probes so far."""
+    report = failover.role_reports.get(host)
+    return report is not None and (report.stopping or history.life not in ("", report.life))
 
 
 def record_inbound_member_heartbeat(failover: FailoverState, host: str, now_ms: Millis) -> None:
@@ -211,7 +222,7 @@ def _probe_failure_reason(failover: FailoverState, host: str) -> str:
         election.contacts.get_last_contact_time_ms(host),
         history.excused_ms,
     )
-    if last_contact_ms is None:
+    if last_contact_ms is None or _has_stopped_since(failover, host, history):
         return ""
     if (
         excused_ms is not None

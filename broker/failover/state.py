@@ -141,12 +141,13 @@ class ProbeHistory(msgspec.Struct, frozen=True):
 
     Attributes:
         since_ms: When it was first probed.
-        excused_ms: When it last answered, or was last out of contact altogether.
+        excused_ms: When it last answered, restarted, or was out of contact altogether.
         error: Why the latest probe failed, or "".
         inbound_error: Why that key holder cannot reach this node, according to its reply.
         absent_ms: When a probe last failed while it was not contacting this node either.
         fault: The error of its own that it has replied with since its last role report, or "".
         fault_ms: When it first replied with such an error.
+        life: The instance ID that its broker had last reported before the latest probe, or "".
     """
 
     since_ms: Millis
@@ -156,6 +157,7 @@ class ProbeHistory(msgspec.Struct, frozen=True):
     absent_ms: Millis | None = None
     fault: str = ""
     fault_ms: Millis | None = None
+    life: str = ""
 
 
 class InboundMemberHeartbeats(msgspec.Struct):

@@ -102,6 +102,61 @@ def test_first_to_stop_returns_alone_as_a_caretaker(
     assert servers[first].phase == "caretaking"
 
 
+@pytest.mark.parametrize(("first", "second"), [("birch", "atlas"), ("atlas", "birch")])
+def test_first_to_stop_needs_no_witness_after_all_hosts_stopped_together(
+    servers: InProcessMesh, first: str, second: str
+) -> None:
+    switch_member_on_briefly(servers)
+    shut_down(servers, first)
+    shut_down(servers, second)
+    servers[first].restart()
+    servers.run(2_000)
+    servers[first].restart()
+    servers.run(SETTLE_MS)
+    assert servers[first].phase == "caretaking"
+
+
+def test_clean_stop_is_forgotten_at_the_first_contact(mesh: InProcessMesh) -> None:
+    mesh.run(2_000)
+    shut_down(mesh, "birch")
+    mesh.partition("birch", "atlas")
+    mesh["birch"].restart()
+    mesh.run(SETTLE_MS)
+    assert mesh["birch"].phase == "following"
+    mesh.partition("birch", "cedar")
+    mesh["birch"].restart()
+    mesh.run(SETTLE_MS)
+    assert mesh["birch"].phase == "suspecting"
+
+
+def test_rebooting_a_cut_off_standby_does_not_promote_it(mesh: InProcessMesh) -> None:
+    mesh.run(2_000)
+    mesh.partition("birch", "atlas")
+    mesh.partition("birch", "cedar")
+    mesh.run(SETTLE_MS)
+    for _ in range(2):
+        shut_down(mesh, "birch")
+        mesh["birch"].restart()
+    mesh.run(SETTLE_MS)
+    assert mesh["birch"].phase == "suspecting"
+
+
+@pytest.mark.parametrize("announced", [True, False])
+def test_primary_hands_over_after_quick_restarts_of_the_standby(
+    servers: InProcessMesh, *, announced: bool
+) -> None:
+    birch = servers["birch"]
+    for _ in range(3):
+        if announced:
+            shut_down(servers, "birch")
+        birch.down = True
+        servers.run(2_000)
+        birch.restart()
+        servers.probe(birch)
+    stop = StepDown("pool stop", closing=True)
+    assert servers["atlas"].ask(Service.WATCHDOG, stop, StepDownAnswer).successor == "birch"
+
+
 def test_stopped_standby_is_offline_at_once(servers: InProcessMesh) -> None:
     def is_offline() -> bool:
         node = servers["atlas"].broker.subsystems.roster.node

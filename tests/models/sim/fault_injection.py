@@ -6,6 +6,7 @@ from random import Random
 
 from broker.election.inputs import ElectionConfig, ElectionTiming, PersistedElectionState
 from broker.election.phases import Phase
+from tests.models.sim.forecast import check_forecasts
 from tests.models.sim.invariant_oracle import Oracle
 from tests.models.sim.machine import Disk
 from tests.models.sim.node import Node
@@ -28,6 +29,7 @@ class FaultProfile:
         measuring: Only collect measurements; do not check invariants.
         mesh_changes: Whether to add `MESH_CHANGES`. Mutants run without, from known seeds.
         absences: Whether odd seeds add `ABSENCES`, some with nodes that behave as release 0.4.0.
+        forecasts: Whether to end by failing the primary, to check the forecasts.
     """
 
     faults: tuple[str, ...] = ()
@@ -35,10 +37,11 @@ class FaultProfile:
     measuring: bool = False
     mesh_changes: bool = False
     absences: bool = False
+    forecasts: bool = False
 
 
 ALL_FAULTS = FaultProfile()
-WITH_MESH_CHANGES = FaultProfile(mesh_changes=True, absences=True)
+WITH_MESH_CHANGES = FaultProfile(mesh_changes=True, absences=True, forecasts=True)
 
 
 def make_random_topology(rng: Random, *, hostile: bool) -> Topology:
@@ -107,6 +110,8 @@ def _run_simulation_phases(world: World, rng: Random, focus: FaultProfile) -> No
     world.heal_all_faults()
     _run_without_faults(world, compute_convergence_bound_ms(world))
     _check_mesh_converges_to_one_primary(world, world.oracle)
+    if focus.forecasts:
+        check_forecasts(world, compute_convergence_bound_ms(world))
 
 
 def _run_without_faults(world: World, time_ms: int) -> None:
@@ -482,6 +487,14 @@ def clean_stop(world: World, rng: Random) -> None:
     world.schedule_fault(until, world.restart, node, True)
 
 
+def stop_all(world: World, rng: Random) -> None:
+    """Shut every host down within seconds, and boot them far apart."""
+    for node in world.nodes:
+        world.schedule_fault(_pick_random_future_time(world, rng, 1, 10_000), world.shut_down, node)
+        until = _pick_random_future_time(world, rng, 10_001 + SHUTDOWN_MS, 150_000)
+        world.schedule_fault(until, world.restart, node, True)
+
+
 def quick_restart(world: World, rng: Random) -> None:
     """Restart a key holder, which announces nothing."""
     node = _pick_random_key_holder(world, rng)
@@ -500,7 +513,7 @@ def long_absence(world: World, rng: Random) -> None:
             world.schedule_fault(until, world.restart, node, True)
 
 
-ABSENCES: tuple[Fault, ...] = (clean_stop, quick_restart, long_absence)
+ABSENCES: tuple[Fault, ...] = (clean_stop, stop_all, quick_restart, long_absence)
 MESH_CHANGES: tuple[Fault, ...] = (change_addresses, add_late_member, remove_standby, lose_replies)
 
 FAULTS: tuple[tuple[Fault, int], ...] = (

@@ -54,11 +54,17 @@ class StateReceivedByNode:
         self.only_sender_since = 0
         self.others_away = False
         self.stopped: dict[str, str] = {}
+        self.clean_stop = False
+
+    @property
+    def expects_no_witness(self) -> bool:
+        return self.others_away or self.clean_stop
 
     def load_attendance(self, stored: PersistedElectionState) -> None:
         """Go back to what an older disk says about absent hosts."""
         self.last_sender, self.others_away = stored.sole_peer, bool(stored.sole_peer)
         self.stopped, self.vouched = dict(stored.stopped), stored.vouched
+        self.clean_stop = stored.clean_stop and not stored.contested
 
 
 class Oracle:
@@ -96,6 +102,16 @@ class Oracle:
         if node.election.is_serving_as_primary:
             memory.serving_since = self.world.net.now
 
+    def on_clean_stop(self, node: "Node") -> None:
+        """Allow a node to return as a caretaker, unless it was cut off before it stopped."""
+        if not self._is_isolated(node) or self._are_rivals_down(node):
+            self.knowledge[node.host].clean_stop = True
+
+    def _are_rivals_down(self, node: "Node") -> bool:
+        memory = self.knowledge[node.host]
+        rivals = node.election_inputs().get_key_holders_except(node.host)
+        return memory.vouched or rivals <= memory.stopped.keys()
+
     def on_election_state_lost(
         self, node: "Machine", election_state: PersistedElectionState
     ) -> None:
@@ -111,6 +127,8 @@ class Oracle:
         """Record a message that is about to reach a node's election."""
         memory = self.knowledge[node.host]
         memory.last_contact_ms = self.world.net.now
+        if not node.stopping:
+            memory.clean_stop = False
         self._record_attendance(memory, observation)
         claim = observation.claim
         term = 0 if claim is None else max(claim.term, claim.highest_term)
@@ -236,7 +254,9 @@ class Oracle:
             self.fail(7, f"{node.host} takes over: {promotion.evidence}, in an older term")
         if promotion.cause != "silence":
             return
-        if self._is_isolated(node) and not (self._is_two_node_mesh(node) or memory.others_away):
+        if self._is_isolated(node) and not (
+            self._is_two_node_mesh(node) or memory.expects_no_witness
+        ):
             self.fail(5, f"{node.host} promotes although it is isolated")
         if world.rules.mode == "manual":
             self.fail(5, f"{node.host} promotes by itself in manual mode")
@@ -265,9 +285,9 @@ class Oracle:
 
         A fault of the standby itself (its link, listener or disk, or a pause) must not cause a
         failover. A two-node mesh cannot tell the difference, so it is exempt. So is a standby
-        that was cut off while all other hosts were away.
+        that was cut off while all other hosts were away, or ever since its clean shutdown.
         """
-        if self.knowledge[node.host].others_away:
+        if self.knowledge[node.host].expects_no_witness:
             return
         world, now = self.world, self.world.net.now
         led = [other for other in world.holders if other.serving and not other.write_blocker()]
@@ -361,8 +381,7 @@ class Oracle:
         The enrolling primary must not be restricted, for example by caretaker mode.
         """
         memory = self.knowledge[node.host]
-        rivals = node.election_inputs().get_key_holders_except(node.host)
-        if self._is_isolated(node) and not (memory.vouched or rivals <= memory.stopped.keys()):
+        if self._is_isolated(node) and not self._are_rivals_down(node):
             self.fail(1, f"{node.host} enrolls although it is isolated")
         if memory.alone:
             self.fail(1, f"{node.host} enrolls as a caretaker")

@@ -1,5 +1,7 @@
 """Fixed scenarios that check the simulator and its oracle."""
 
+from itertools import permutations
+
 import pytest
 
 from broker.election.inputs import ElectionConfig, ElectionTiming
@@ -150,6 +152,39 @@ def test_isolated_standby_does_not_take_over() -> None:
     advance_time(world, 300_000)
     assert list_serving_primaries(world) == ["a"]
     assert "isolated" in world.by_host["b"].election.withheld
+
+
+@pytest.mark.parametrize("gap_ms", [0, 1_000, 5_000, 20_000])
+@pytest.mark.parametrize("returning", ["a", "b"])
+def test_either_key_holder_serves_alone_after_all_hosts_were_shut_down(
+    returning: str, gap_ms: int
+) -> None:
+    for order in permutations("abc"):
+        world = make_stable_simulated_mesh(holders=2)
+        for host in order:
+            world.shut_down(world.by_host[host])
+            advance_time(world, gap_ms)
+        advance_time(world, 60_000)
+        world.restart(world.by_host[returning], rebooted=True)
+        advance_time(world, 45_000)
+        assert list_serving_primaries(world) == [returning], order
+
+
+@pytest.mark.parametrize("returning", ["a", "b"])
+def test_member_that_was_long_away_changes_nothing_after_a_power_cut(returning: str) -> None:
+    restrictions = set()
+    for members in (0, 1):
+        world = make_stable_simulated_mesh(holders=2, members=members)
+        for group in (world.members, world.holders):
+            for node in group:
+                world.power_off_node(node)
+            advance_time(world, 60_000)
+        node = world.by_host[returning]
+        world.restart(node, rebooted=True)
+        advance_time(world, 45_000)
+        assert node.serving
+        restrictions.add(node.election.restriction(node.election_inputs(), node.clock()))
+    assert len(restrictions) == 1
 
 
 def test_revoked_key_holder_is_skipped_in_failover() -> None:

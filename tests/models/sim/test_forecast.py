@@ -7,20 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from broker.election.phases import Phase
-from tests.models.sim.node import Node
+from tests.models.sim.forecast import OUTCOMES, forecast
 from tests.models.sim.simulated_mesh import DEFAULT_RULES, Topology, World
-
-OUTCOMES = {
-    "automatic": Phase.SERVING,
-    "caretaker": Phase.CARETAKING,
-    "manual": Phase.SUSPECTING,
-    "unwitnessed": Phase.SUSPECTING,
-}
-
-
-def forecast(node: Node) -> str:
-    online = {node.host, *node.election.contacts.list_recently_contacted_hosts(node.clock())}
-    return node.election.forecast(node.election_config, node.election_inputs(), "b", online)
 
 
 @cache
@@ -31,7 +19,7 @@ def fail_primary(shape: Topology, absent: int) -> Phase:
     for node in world.nodes[len(world.nodes) - absent :]:
         world.shut_down(node)
     world.process_events_until(70_000)
-    (mode,) = {forecast(node) for node in world.holders if node.up and not node.is_released}
+    (mode,) = {forecast(node, "b") for node in world.holders if node.up and not node.is_released}
     world.power_off_node(world.by_host["a"])
     world.process_events_until(70_000 + 45_000)
     phase = world.by_host["b"].election.phase
