@@ -18,7 +18,6 @@ from broker.errors import StorageError
 from broker.failover import post_restore
 from broker.failover.clone_detection import find_cloned_key_holders, iter_cloned_key_holder_warnings
 from broker.health import (
-    catch_up,
     causes,
     certificates,
     deployments,
@@ -27,10 +26,11 @@ from broker.health import (
     hosts,
     removal,
     roles,
+    service_grace,
     services,
     theft,
 )
-from broker.health.finding import Finding, Notice, attach
+from broker.health.finding import Finding, Notice, attach, list_notices
 from broker.health.state import HealthState
 from broker.login.config import iter_login_warnings
 from broker.node import clone_detection, former_primaries, peer_auth
@@ -110,7 +110,8 @@ def collect(
     of_roles = roles.iter_problems(health, at)
     warnings.extend(p for p in of_roles if (p.code, p.subject) not in known)
     warnings = certificates.drop_effects_of_expiry(health, warnings)
-    return causes.combine(health, list(catch_up.delay_alerts(health, warnings, at)), at)
+    service_grace.track(health, list_notices(warnings), at)
+    return causes.combine(health, warnings, at)
 
 
 def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:

@@ -51,7 +51,7 @@ def may_persist(health: HealthState, event: NoticeEvent, at: Moment) -> bool:
 
 def _judge_certificate(health: HealthState, event: NoticeEvent, about: str, at: Moment) -> Outcome:
     if about.startswith(SERVICE_PREFIX):
-        return services.judge_recovery(health.node, event, about, at.now)
+        return services.judge_recovery(health, event, about, at)
     if about.startswith(DEVICE_PREFIX):
         return devices.judge_recovery(health, about, at.now)
     return certificates.judge_recovery(health, event, about, at.now)

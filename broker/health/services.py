@@ -1,14 +1,14 @@
 """The problems of services and SSH servers.
 
-Services use the events of host certificates, so that existing subscriptions cover them. A service
-that is down, or that an operator has just changed, raises an alert only after a delay. An alert
-that is already open stays open until the service is seen to work.
+Services use the events of host certificates, so that existing subscriptions cover them. An alert
+that is open stays open until the service is seen to work. `service_grace` delays new ones.
 """
 
 from collections.abc import Iterable, Iterator
 
 from broker.authority.ssh_rollover import get_member_ssh_status_report
-from broker.health import hosts
+from broker.core.caller import Moment
+from broker.health import hosts, service_grace
 from broker.health.deployments import get_ssh_problem, list_services
 from broker.health.finding import (
     SERVICE_PREFIX,
@@ -19,6 +19,7 @@ from broker.health.finding import (
     judge_deployed_state,
     parse_service_subject,
 )
+from broker.health.state import HealthState
 from broker.node.deployments import find_objections
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
@@ -31,8 +32,6 @@ REVOKED_DELAY_S = 30
 """A host that gives up a name replaces or removes the certificate within this time."""
 SSH_DELAY_MS = 60_000
 """A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""
-_RETRY_DELAYS_MS = {"renewal.failed": 50_000}
-"""A primary refuses renewals while it starts or takes over, so the first retry gets its chance."""
 _CODES = {
     "expired": Code.SERVICE_EXPIRED,
     "revoked": Code.SERVICE_REVOKED,
@@ -71,26 +70,14 @@ def _alert(
     state = judge_report(report) if entry.state in {"expired", "revoked"} else entry.state
     if state == "failed":
         events.append("renewal.failed" if entry.step == "issue" else "hook.failed")
-    presence = node.presence.get(member_id)
-    # A timer member cannot report that the service is back before its next run.
-    delay_s = node.settings.health.grace.s + (presence.timer_s if presence else 0)
-    if abs(now - report.changed_at) < delay_s:
-        return ()
-    # The first certificate may come long after `cert add`, which older hosts do not date either.
-    is_new = entry.name in row.new_since and now - row.new_since[entry.name] < delay_s
-    if is_new and entry.step == "probe" and entry.state in {"stale", "failed"}:
-        return ()
+    delay_s = service_grace.get_period_s(node, member_id)
     is_down = entry.name in row.down_since and now - row.down_since[entry.name] >= delay_s
     if state == "stale" or is_down or _stays_revoked(node, entry, now):
         events.append("served.mismatch")
     has_failed = entry.step and entry.state != "revoked" and not report.fails_crl_test
     detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
     about = format_service_subject(member_id, entry.name)
-    delays_ms = _RETRY_DELAYS_MS if report.step == "issue" else {}
-    return tuple(
-        Notice(event, about, entry.host, detail, delay_ms=delays_ms.get(event, 0))
-        for event in events
-    )
+    return tuple(Notice(event, about, entry.host, detail) for event in events)
 
 
 def _stays_revoked(node: NodeState, entry: Deployment, now: UnixSeconds) -> bool:
@@ -122,8 +109,9 @@ def is_removed(node: NodeState, about: str) -> bool:
     return all(report.label != label for report in row.reports)
 
 
-def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSeconds) -> Outcome:
+def judge_recovery(health: HealthState, event: NoticeEvent, about: str, at: Moment) -> Outcome:
     """Decide whether a service is known to work again, or to have been removed."""
+    node, now = health.node, at.now
     member_id, label = parse_service_subject(about)
     is_current = (
         member_id in node.deployments.ids() and not node.deployments.get_host(member_id).is_stalled
@@ -138,7 +126,8 @@ def judge_recovery(node: NodeState, event: NoticeEvent, about: str, now: UnixSec
     entry = next((e for e in list_services(node, member_id, "", now) if e.name == label), None)
     if entry is None:
         return "fixed" if is_removed(node, about) else "obsolete"
-    if events := {notice.event for notice in _alert(node, member_id, entry, now)}:
+    notices = _alert(node, member_id, entry, now)
+    if events := {n.event for n in notices if not service_grace.is_held(health, n, at)}:
         return "open" if event in events else "obsolete"
     report = node.deployments.find_report(member_id, label)
     if entry.state == "installed" and report is not None and report.is_unverified:

@@ -29,6 +29,7 @@ class HealthState(Subsystem):
         saved_settings: The settings file as of `saved_stamp`, which was read at `saved_ms`.
         page_after: The last host that `findings.collect_next_page` has judged.
         apart_ms: When each host with a due service was last out of contact with this key holder.
+        failing_ms: Since when each renewal has been failing, by the subject of its alert.
         own_inputs: What a member knew about itself at its last periodic assessment.
     """
 
@@ -56,3 +57,4 @@ class HealthState(Subsystem):
     page_after: str = ""
     own_inputs: object = None
     apart_ms: dict[str, int] = msgspec.field(default_factory=dict)
+    failing_ms: dict[str, int] = msgspec.field(default_factory=dict)

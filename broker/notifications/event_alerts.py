@@ -9,7 +9,7 @@ from functools import partial
 
 from broker.core.batch import Batch
 from broker.core.caller import Moment
-from broker.health import recovery, roles, services
+from broker.health import recovery, roles, service_grace, services
 from broker.health.finding import DEVICE_PREFIX, Notice
 from broker.health.verdict import Verdict
 from broker.ledger.ledger import Ledger
@@ -48,8 +48,11 @@ def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at:
         {(n.event, n.about): n for n in notices if n.event in recovery.EVENTS and is_mine(n)}
         for notices in (verdict.notices, verdict.omitted_notices)
     )
-    due = _list_due(notifications, listed, stored.keys(), at)
-    due += (notice for key, notice in omitted.items() if key not in listed and not notice.delay_ms)
+    is_held = partial(service_grace.is_held, notifications.health, at=at)
+    ready = {key: notice for key, notice in listed.items() if not is_held(notice)}
+    due = _list_due(notifications, ready, stored.keys(), at)
+    unlisted = (notice for key, notice in omitted.items() if key not in listed)
+    due += (notice for notice in unlisted if not notice.delay_ms and not is_held(notice))
     for notice in due:
         known = stored.get((notice.event, notice.about))
         if known is None or known.mark != notice.mark or known.step < notice.step:

@@ -1,0 +1,88 @@
+"""When a service's problem may send a new alert.
+
+The alert is held for as long as a recent event explains the problem, so that it may end by itself.
+The problem is listed meanwhile, and an alert that is already open stays open.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from broker.core.caller import Moment
+from broker.health.finding import SERVICE_PREFIX, Notice, parse_service_subject
+from broker.health.hosts import HOSTS_MAX
+from broker.health.state import HealthState
+from broker.node import presence
+from broker.node.deployments import find_objections
+from broker.node.state import NodeState
+from broker.units import UnixSeconds
+from broker.wire.deployments import DeploymentReport, judge_report
+
+RETRY_S = 50
+"""A primary refuses renewals while it starts or takes over, so the first retry gets its chance."""
+_RENEWAL_EVENTS = frozenset({"renewal.failed", "member.expired", "guest.expiring"})
+
+
+def is_held(health: HealthState, notice: Notice, at: Moment) -> bool:
+    return any(age_s < grace_s for age_s, grace_s in _iter_explanations(health, notice, at))
+
+
+def _iter_explanations(
+    health: HealthState, notice: Notice, at: Moment
+) -> Iterator[tuple[int, int]]:
+    """Yield the age and the grace period, in seconds, of each event that explains an alert."""
+    node = health.node
+    member_id, label = _find_service(health, notice)
+    if (row := node.deployments.get(member_id)) is None:
+        return
+    report = node.deployments.find_report(member_id, label)
+    if report is not None and notice.event != "guest.expiring":
+        yield abs(at.now - report.changed_at), get_period_s(node, member_id)
+        # The first certificate may come long after `cert add`, which older hosts do not date.
+        if label in row.new_since and _fails_only_its_probe(node, report, at.now):
+            yield at.now - row.new_since[label], get_period_s(node, member_id)
+    has_lost_grant = (member_id, label) in find_objections(node, at.now).ungranted
+    if has_lost_grant or notice.event not in _RENEWAL_EVENTS:
+        return  # the next renewal will not end it
+    if member_id in health.apart_ms and not _is_offline(node, member_id, at.now):
+        yield (at.now_ms - health.apart_ms[member_id]) // 1000, health.settings.health.grace.s
+    if notice.event == "renewal.failed" and notice.about in health.failing_ms:
+        yield (at.now_ms - health.failing_ms[notice.about]) // 1000, RETRY_S
+
+
+def get_period_s(node: NodeState, member_id: str) -> int:
+    """Return `health.grace`, plus the time until a timer member can report again."""
+    beat = node.presence.get(member_id)
+    return node.settings.health.grace.s + (beat.timer_s if beat else 0)
+
+
+def track(health: HealthState, notices: Iterable[Notice], at: Moment) -> None:
+    """Record the events that no report dates: a first failed renewal, and a loss of contact."""
+    node = health.node
+    failing = (notice.about for notice in notices if notice.event == "renewal.failed")
+    health.failing_ms = {about: health.failing_ms.get(about, at.now_ms) for about in failing}
+    since_ms = at.now_ms - health.settings.health.grace.ms
+    health.apart_ms = {one: ms for one, ms in health.apart_ms.items() if ms > since_ms}
+    if node.role not in {"primary", "standby"}:
+        return
+    has_just_started = health.found_at is None
+    for member_id in node.deployments.list_watched_members(at.now)[:HOSTS_MAX]:
+        if has_just_started or _is_offline(node, member_id, at.now):
+            health.apart_ms[member_id] = at.now_ms
+
+
+def _is_offline(node: NodeState, member_id: str, now: UnixSeconds) -> bool:
+    return presence.is_offline(node, node.ledger.member(member_id), now)
+
+
+def _fails_only_its_probe(node: NodeState, report: DeploymentReport, now: UnixSeconds) -> bool:
+    is_expired = report.not_after is not None and report.not_after <= now
+    if is_expired or report.serial in find_objections(node, now).revoked:
+        return False
+    return report.step == "probe" and judge_report(report) in {"stale", "failed"}
+
+
+def _find_service(health: HealthState, notice: Notice) -> tuple[str, str]:
+    """Return the member ID and the label, which are empty unless the alert is about a service."""
+    if notice.about.startswith(SERVICE_PREFIX):
+        return parse_service_subject(notice.about)
+    guest = health.ledger.get_guest(notice.about) if notice.event == "guest.expiring" else None
+    return (guest.owner, guest.service) if guest else ("", "")
