@@ -78,6 +78,21 @@ def test_rejected_certificate_request_is_retried_at_once_only_if_config_changes(
     assert harness.sign_count == 2
 
 
+def test_failed_request_is_retried_when_the_host_certificate_is_installed(
+    harness: ServiceCertHarness,
+) -> None:
+    harness.configure()
+    harness.refuses = True
+    assert harness.renew_due_and_get_error()
+    harness.refuses = False
+    harness.publish_crl()
+    assert harness.renew_due_and_get_error()
+    live = harness.services._node.store.live_symlink_path
+    live.with_name("new").mkdir(parents=True)
+    live.symlink_to("new")
+    assert harness.renew_due_and_get_error() == ""
+
+
 def test_failed_service_command_is_retried_without_a_new_certificate(
     harness: ServiceCertHarness, home: Path
 ) -> None:

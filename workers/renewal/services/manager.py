@@ -68,6 +68,7 @@ class ServiceCertManager:
         self._is_migrated = False
         self._renew_at = 0.0
         self._trust_stats: tuple[str, ...] = ()
+        self._host_stamp = ""
 
     def maintain(
         self,
@@ -95,6 +96,7 @@ class ServiceCertManager:
             if services and trust_stats != self._trust_stats:
                 self._trust_stats = trust_stats
                 _copy_ahead_for_shared_units(services)
+                self._retry_if_host_renewed(services)
             if any(service.was_check_slow for service in services):
                 probes = [run for service in services if (run := service.plan_probes_ahead())]
                 probe.run_together(probes, self._node.waiter)
@@ -106,6 +108,14 @@ class ServiceCertManager:
                 if service.maintain(issue, trust_stats, self._renew_at):
                     on_change()
         return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
+
+    def _retry_if_host_renewed(self, services: list[renewer.ServiceRenewer]) -> None:
+        """A new host certificate shows that the CA answers, and accepts this host again."""
+        stamp = get_crl_file_inode_and_mtime(self._node.store.live_symlink_path)
+        if stamp != self._host_stamp:
+            self._host_stamp = stamp
+            for service in services:
+                service.retry_renewal()
 
     def _iter_turns(
         self, services: list[renewer.ServiceRenewer]

@@ -138,6 +138,11 @@ class ServiceRenewer:
             if self._can_deliver_trust_files():
                 self._hooks.copy_trust_files_ahead()
 
+    def retry_renewal(self) -> None:
+        """End the backoff of a failed request. A failed deployment keeps its own schedule."""
+        if self._renewal.error:
+            self._renewal.due_ms = self._renewal.failures = 0
+
     def maintain(
         self, issue: IssueCertificate, trust_stats: tuple[str, ...], fraction: float
     ) -> bool:
