@@ -29,6 +29,8 @@ def load_saved_member_presence(ledger: Ledger) -> dict[str, MemberPresence]:
 def save_changed_member_presence(node: NodeState, batch: Batch, *, with_timestamps: bool) -> None:
     """Write all changed presence rows and deployment reports in one batch."""
     save_changed_reports(node, batch)
+    if node.presence.ids():
+        node.presence.mark_silent(wall_clock_s(), compute_possibly_online_timeout_s(node))
     rows = node.presence.get_unsaved_rows_and_mark_clean(with_timestamps=with_timestamps)
     if rows:
         batch.on_rollback.append(lambda: node.presence.mark_dirty(rows))
@@ -147,6 +149,9 @@ def is_overdue(
 ) -> bool:
     """Like `is_offline`, for a caller that already has the member's times."""
     if node.election is not None and row.host in node.election.attendance.stopped:
+        return True
+    beat = node.presence.get(row.member_id)
+    if beat is not None and beat.went_silent and beat.seen_at == seen_at:
         return True
     if seen_at is not None:
         return now - seen_at > timeout_s

@@ -8,7 +8,11 @@ from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node import duties
 from broker.node.logic.certificate import DeploymentStatusInputs, compute_deployment_status
 from broker.node.logic.presence import compute_member_liveness_state
-from broker.node.presence import compute_possibly_online_timeout_s, get_last_seen_time, is_overdue
+from broker.node.presence import (
+    compute_possibly_online_timeout_s,
+    get_last_seen_time,
+    is_overdue,
+)
 from broker.policy.renewal_schedule import compute_renewal_due_time
 from broker.renewal import deployment_reports, due_renewals
 from broker.roster.state import RosterState
@@ -48,6 +52,10 @@ class MemberSummaryBuilder:
             self._get_member_heartbeat_timeout_s(row),
             expired=delivery == "expired",
         )
+        node, timeout_s = self._roster.node, self._get_member_heartbeat_timeout_s(row)
+        offline = is_overdue(node, seen_at, timeout_s, row, self._now)
+        if state == "up" and offline:
+            state = "away"
         if timer_s and state == "up":
             state = "timer"
         elif timer_s and state == "new":  # it has only reported to an earlier primary
@@ -76,13 +84,7 @@ class MemberSummaryBuilder:
             ends_first=end.part if end is not None else "certificate",
             timer_s=timer_s,
             serving_until=row.serving_until,
-            offline=is_overdue(
-                self._roster.node,
-                seen_at,
-                self._get_member_heartbeat_timeout_s(row),
-                row,
-                self._now,
-            ),
+            offline=offline,
         )
 
     def _get_member_heartbeat_timeout_s(self, row: MemberRow) -> int:

@@ -22,7 +22,10 @@ MISSED_RUNS_MAX = 3
 
 
 class MemberPresence(Body, frozen=True):
-    """A member's latest heartbeat. See `RecordHeartbeat` for the fields."""
+    """A member's latest heartbeat. See `RecordHeartbeat` for the fields.
+
+    `went_silent` means that this node saw the next heartbeat become overdue.
+    """
 
     seen_at: UnixSeconds
     served_serial: Hex
@@ -38,6 +41,7 @@ class MemberPresence(Body, frozen=True):
     ssh: SSHHostReport | None = None
     check_crl: int | None = None
     sessions: tuple[str, ...] = ()
+    went_silent: bool = False
 
 
 def compute_member_liveness_state(
@@ -125,6 +129,13 @@ class PresenceTable:
             for member_id, row in self._rows.items()
             if now - row.seen_at > full_node_s + row.timer_s * MISSED_RUNS_MAX
         ]
+
+    def mark_silent(self, now: UnixSeconds, full_node_s: int) -> None:
+        """Mark overdue members, so that a restart does not take their times for unsaved ones."""
+        for member_id in self.list_silent(now, full_node_s):
+            if not (row := self._rows[member_id]).went_silent:
+                self._rows[member_id] = replace(row, went_silent=True)
+                self._dirty.add(member_id)
 
     def get_ssh_serials(self) -> dict[str, str]:
         """Return the serial of each reported SSH host certificate, by member ID."""
