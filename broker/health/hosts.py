@@ -13,6 +13,7 @@ from broker.ledger.rows import MemberRow
 from broker.node import duties, presence
 from broker.node.state import NodeState
 from broker.roster.revocation_checks import list_open_sites
+from broker.settings.hooks import list_hook_executables
 from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
 from broker.text import abbreviate_list, replace_unprintable, truncate
@@ -63,7 +64,15 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         and set() < set(saved.check.sites) <= set(health.roster.sites.enforcing),
         has_open_site=any(problem.code == Code.CHECK_BYPASSED for problem in lasting),
         ssh=health.node.own_certificate.ssh if health.node.role == "primary" else None,
+        has_hooks=_has_deploy_hooks(health, saved),
     )
+
+
+def _has_deploy_hooks(health: HealthState, saved: Settings) -> bool:
+    with suppress(OSError):
+        if list_hook_executables(health.paths.home, "deploy"):
+            return True
+    return any("renewed" in hook.event for hook in saved.hook)
 
 
 def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:

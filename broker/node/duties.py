@@ -39,7 +39,7 @@ def get(node: NodeState, member_id: str) -> Duties:
     probed = (r.label for r in row.reports if r.state == "served") if row else ()
     duties = Duties(
         services=tuple(sorted({*probed, *(row.servers if row else ())})),
-        host=host.has_probes or bool(beat and beat.served == "served"),
+        host=host.has_probes or host.has_hooks or bool(beat and beat.served == "served"),
         ssh=ssh is not None,
         ssh_logins=ssh is not None and ssh.accepts_users,
         check=host.has_check or bool(beat and beat.check_crl is not None),

@@ -91,7 +91,7 @@ class HostReport(Body, frozen=True):
     that only it can see, and `audience` is then a checksum of its own notification targets.
     `has_open_site` means that a site of its revocation check admits revoked certificates, and
     `has_verified_sites` that all have recently refused one. Only the primary sets `ssh`, because it
-    sends no heartbeats.
+    sends no heartbeats. `has_hooks` means that a hook deploys its own certificate.
     """
 
     has_probes: bool = False
@@ -104,6 +104,7 @@ class HostReport(Body, frozen=True):
     has_verified_sites: bool = False
     check_sites: CheckSites = ()
     ssh: SSHHostReport | None = None
+    has_hooks: bool = False
 
 
 class Duties(Body, frozen=True):
