@@ -11,9 +11,8 @@ from broker.ledger import inventory
 from broker.node import absence
 from broker.node.state import NodeState
 from broker.policy import renewal_schedule
-from broker.renewal.deployed_certificates import list_certificates_in_use, was_removed_from_host
+from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.units import UnixSeconds
-from broker.wire.deployments import DEPLOYMENTS_MAX
 from broker.wire.inventory import HolderKind
 
 SCAN_LIMIT = 256
@@ -56,15 +55,9 @@ def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest
 
 
 def is_needed(node: NodeState, row: inventory.InventoryRow, now: UnixSeconds) -> bool:
-    """Return False for a service that was removed, or whose host is off and renews it later."""
+    """Return False for a service whose host is off and renews it later."""
     service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
-    if service is None:
-        return True
-    reported = node.deployments.get(service.owner)
-    is_complete = reported is not None and len(reported.reports) < DEPLOYMENTS_MAX
-    if is_complete and was_removed_from_host(node, service):
-        return False
-    return not absence.can_renew_later(node, service.owner, now)
+    return service is None or not absence.can_renew_later(node, service.owner, now)
 
 
 def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) -> str:

@@ -5,6 +5,7 @@ expiry earlier, but never hides the expiry of the newest certificate.
 """
 
 from collections.abc import Iterator
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -14,9 +15,11 @@ from broker.node import service_lifetimes
 from broker.node.deployments import find_objections
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
-from broker.wire.deployments import DeploymentReport
+from broker.wire.deployments import DEPLOYMENTS_MAX, DeploymentReport
 from broker.wire.inventory import HolderKind
 
+REMOVED_MAX = 64
+"""Extra rows to read, so that removed services do not hide the certificates after them."""
 WATCHED_MEMBERS_MAX = 32
 """Bounds the work of one scan. Each of these members has a problem that is reported anyway."""
 
@@ -29,8 +32,20 @@ def list_certificates_in_use(
     A replaced certificate that is still deployed is included once it is due for renewal or its host
     reports a problem. See `Ledger.list_guest_certs_by_expiry` for the others.
     """
-    issued = node.ledger.list_guest_certs_by_expiry(now, limit, only_last_third=only_last_third)
+    rows = node.ledger.list_guest_certs_by_expiry(
+        now, limit + REMOVED_MAX, only_last_third=only_last_third
+    )
+    issued = list(islice((row for row in rows if not _is_of_removed_service(node, row)), limit))
     return _merge(issued, list(_iter_replaced_certificates(node, now)))[:limit]
+
+
+def _is_of_removed_service(node: NodeState, row: InventoryRow) -> bool:
+    service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
+    if service is None:
+        return False
+    reported = node.deployments.get(service.owner)
+    is_complete = reported is not None and len(reported.reports) < DEPLOYMENTS_MAX
+    return is_complete and was_removed_from_host(node, service)
 
 
 def list_certificates_in_use_by(
