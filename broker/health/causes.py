@@ -1,17 +1,21 @@
-"""List a key holder that is offline as one problem, whatever follows from it.
+"""List a host that is offline or expired as one problem, whatever follows from it.
 
 The consequences become the `effects` of that problem. They leave the list but not the alert rules,
 so an open alert does not end, and one that no other alert covers is still sent.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
 
 from broker.core.caller import Moment
 from broker.health import hosts
-from broker.health.finding import Finding, Notice, list_notices
+from broker.health.finding import Finding, Notice, attach, list_notices
 from broker.health.state import HealthState
+from broker.node import presence
 from broker.replication.standbys import describe_standbys
 from broker.text import abbreviate_list
+from broker.units import UnixSeconds
 from broker.wire.failover import get_state_code
 from broker.wire.ids import Service
 from broker.wire.problems import Problem
@@ -19,13 +23,21 @@ from broker.wire.problems import ProblemCode as Code
 
 PROMOTE = "certmesh standby promote"
 _OF_STANDBY = frozenset({Code.MEMBER_OFFLINE, Code.STANDBY_INCOMPLETE, Code.STANDBY_NOT_READY})
+_ABSENCES = (
+    Code.MEMBER_EXPIRED,
+    Code.MEMBER_OFFLINE,
+    Code.STANDBY_NOT_READY,
+    Code.MEMBER_RENEWAL_OVERDUE,
+)
+"""The problems that can stand for a host that does not report, in order of preference."""
 _OF_ISOLATION = frozenset({Code.OCSP_ISOLATED, Code.PRIMARY_RESTRICTED})
 
 
 def combine(health: HealthState, found: list[Problem], at: Moment) -> list[Problem]:
-    """Replace the problems that a silent primary or offline standbys cause."""
+    """Replace the problems that a silent primary or absent hosts cause."""
     if any(p.code == Code.PRIMARY_SILENT for p in found):
         found = [p for p in found if not _is_failure_to_reach_primary(p)]
+    found = absorb_renewals(health, found, at.now)
     unready = {p.subject for p in found if p.code == Code.STANDBY_NOT_READY}
     holders = describe_standbys(health.replication, at.now_ms, at.now) if unready else ()
     offline = [one.host for one in holders if one.state == "away" and one.host in unready]
@@ -34,13 +46,75 @@ def combine(health: HealthState, found: list[Problem], at: Moment) -> list[Probl
     parts = [p for p in found if p.code in _OF_STANDBY and p.subject in offline]
     if state := _get_restriction(health, at):
         parts += (p for p in found if p.code in _OF_ISOLATION)
-        combined = [_describe_restriction(health, state, offline, parts)]
+        combined = [_describe_restriction(health, state, offline, parts, at.now)]
     else:
+        parts += (p for p in found if p.code == Code.MEMBER_EXPIRED and p.subject in offline)
         combined = [
-            _describe_standby(health, host, [p for p in parts if p.subject == host])
+            _describe_standby(health, host, [p for p in parts if p.subject == host], at.now)
             for host in offline
         ]
     return [*(p for p in found if p not in parts), *combined]
+
+
+def absorb_renewals(health: HealthState, found: list[Problem], now: UnixSeconds) -> list[Problem]:
+    """Fold the renewals that an absent host has missed into the problem of that host."""
+    absences = _find_absences(health, found, now)
+    parts: dict[str, list[Problem]] = {host: [] for host in absences}
+    kept = []
+    for problem in found:
+        host = _get_awaited_host(problem)
+        if host in absences and problem is not absences[host]:
+            parts[host].append(problem)
+        else:
+            kept.append(problem)
+    return [
+        _absorb(health, p, parts[p.subject]) if p is absences.get(p.subject) else p for p in kept
+    ]
+
+
+def drop_absorbed(
+    health: HealthState, found: list[Problem], of_primary: Iterable[Problem], now: UnixSeconds
+) -> list[Problem]:
+    """On a standby, leave out what one of the primary's problems stands for."""
+    absences = _find_absences(health, of_primary, now)
+    return [p for p in found if _get_awaited_host(p) not in absences]
+
+
+def _find_absences(
+    health: HealthState, found: Iterable[Problem], now: UnixSeconds
+) -> dict[str, Problem]:
+    absences: dict[str, Problem] = {}
+    candidates = (p for p in found if p.code in _ABSENCES and p.subject != health.node.host)
+    for problem in sorted(candidates, key=lambda p: _ABSENCES.index(p.code)):
+        row = health.ledger.member_by_host(problem.subject)
+        if row is not None and not hosts.is_reporting(health.node, row, now):
+            absences.setdefault(row.host, problem)
+    return absences
+
+
+def _get_awaited_host(problem: Problem) -> str:
+    if problem.code == Code.MEMBER_OFFLINE:
+        return problem.subject
+    return problem.awaits if isinstance(problem, Finding) else ""
+
+
+def _absorb(health: HealthState, cause: Problem, parts: Sequence[Problem]) -> Finding:
+    """Make `parts` the effects of `cause`. They keep their alerts if it sends none."""
+    if not isinstance(cause, Finding):
+        cause = attach(cause, ())
+    events = {notice.event for notice in cause.notices}
+    if cause.code == Code.MEMBER_OFFLINE:
+        events.add("problem.raised")
+    is_covered = not events.isdisjoint(health.settings.notify.on)
+    notices = (n for n in list_notices(parts) if not is_covered or _is_deadline(health, n))
+    effects = (Finding(p.code, p.text, p.subject, is_delegated=is_covered) for p in parts)
+    return replace(cause, notices=(*cause.notices, *notices), effects=(*cause.effects, *effects))
+
+
+def _is_deadline(health: HealthState, notice: Notice) -> bool:
+    """Return whether an alert warns that starting the host will soon no longer be enough."""
+    mesh = health.node.get_mesh_row()
+    return notice.event == "member.expiring" and not (mesh and mesh.policy.expired_grace_s)
 
 
 def _is_failure_to_reach_primary(problem: Problem) -> bool:
@@ -57,7 +131,11 @@ def _get_restriction(health: HealthState, at: Moment) -> str:
     return state if state in {"caretaker", "isolated"} else ""
 
 
-def _describe_standby(health: HealthState, host: str, parts: Sequence[Problem]) -> Finding:
+def _describe_standby(
+    health: HealthState, host: str, parts: Sequence[Problem], now: UnixSeconds
+) -> Finding:
+    if expired := next((p for p in parts if p.code == Code.MEMBER_EXPIRED), None):
+        return _absorb(health, expired, [p for p in parts if p is not expired])
     absence, hint = _describe_absence(health, host), hosts.format_offline_hint(host)
     return Finding(
         Code.STANDBY_NOT_READY,
@@ -65,12 +143,16 @@ def _describe_standby(health: HealthState, host: str, parts: Sequence[Problem]) 
         host,
         remedy=hint,
         notices=list_notices(parts),
-        effects=tuple(_to_effect(health, p, parts) for p in parts),
+        effects=tuple(_iter_effects(health, parts, now)),
     )
 
 
 def _describe_restriction(
-    health: HealthState, state: str, offline: Sequence[str], parts: Sequence[Problem]
+    health: HealthState,
+    state: str,
+    offline: Sequence[str],
+    parts: Sequence[Problem],
+    now: UnixSeconds,
 ) -> Finding:
     absences = "; ".join(_describe_absence(health, host) for host in offline)
     stops_ocsp = any(p.code == Code.OCSP_ISOLATED for p in parts)
@@ -91,7 +173,7 @@ def _describe_restriction(
             notice._replace(detail=text) if _is_about_redundancy(notice) else notice
             for notice in list_notices(parts)
         ),
-        effects=tuple(_to_effect(health, p, parts) for p in parts),
+        effects=tuple(_iter_effects(health, parts, now)),
     )
 
 
@@ -100,17 +182,25 @@ def _describe_absence(health: HealthState, host: str) -> str:
     return hosts.describe_absence(health.node, row.member_id if row else "", host)
 
 
-def _to_effect(health: HealthState, problem: Problem, parts: Sequence[Problem]) -> Finding:
-    is_covered = problem.code == Code.MEMBER_OFFLINE and _is_alerted(health, problem.subject, parts)
-    return Finding(problem.code, problem.text, problem.subject, is_delegated=is_covered)
+def _iter_effects(
+    health: HealthState, parts: Sequence[Problem], now: UnixSeconds
+) -> Iterator[Finding]:
+    for part in parts:
+        is_offline = part.code == Code.MEMBER_OFFLINE
+        is_covered = is_offline and _is_alerted(health, part.subject, parts, now)
+        yield Finding(part.code, part.text, part.subject, is_delegated=is_covered)
+        if isinstance(part, Finding):
+            yield from part.effects
 
 
-def _is_alerted(health: HealthState, host: str, parts: Sequence[Problem]) -> bool:
-    """Return whether `redundancy.lost` reports this absence. It may be open for another reason."""
+def _is_alerted(health: HealthState, host: str, parts: Sequence[Problem], now: UnixSeconds) -> bool:
+    """Return whether `redundancy.lost` reports this absence. One from before it does not."""
     if "redundancy.lost" not in health.settings.notify.on:
         return False
     if sent := health.ledger.list_alerts(("redundancy.lost",)):
-        return any(_describe_absence(health, host) in row.detail for row in sent)
+        member = health.ledger.member_by_host(host)
+        seen_at = presence.get_last_seen_time(health.node, member, now) if member else None
+        return any(row.at > (seen_at or 0) for row in sent)
     return any(map(_is_about_redundancy, list_notices(parts)))
 
 

@@ -131,6 +131,8 @@ def _describe_expired(health: HealthState, member: MemberListEntry, now: UnixSec
             hint = rejoin
         elif not expired_grace.covers(mesh.policy, overdue_s):
             hint = expired_grace.suggest_command(mesh.policy, overdue_s) or rejoin
+        elif member.offline and member.served not in _DEPLOYMENT_EVENTS:
+            hint = f"start {host}, which then renews by itself; if it is running: {hint}"
     text, notices = f"{entry.problem}: {hint}", _alert_expiry(member, now)
     return Finding(Code.MEMBER_EXPIRED, text, host, remedy=hint, notices=notices)
 
@@ -150,18 +152,23 @@ def _iter_reported(
         yield Finding(code, entry.warning, host, remedy=entry.hint, notices=notices)
     if member.last_error and not (entry.problem and member.last_error == member.served_detail):
         text = f"renewing {host} failed: {member.last_error}"
-        yield Finding(Code.MEMBER_RENEWAL_FAILING, text, host, notices=failed)
+        yield Finding(Code.MEMBER_RENEWAL_FAILING, text, host, notices=failed, awaits=host)
     elif crl := _describe_crl(health, member, now):
         failed = _alert_failure(health, member, f"its {crl}")
-        yield Finding(Code.MEMBER_RENEWAL_FAILING, f"{host}'s {crl}", host, notices=failed)
+        yield Finding(
+            Code.MEMBER_RENEWAL_FAILING, f"{host}'s {crl}", host, notices=failed, awaits=host
+        )
     is_overdue = thresholds.is_renewal_overdue(member.renew_at, member.not_after, now)
     if is_overdue or (expiry and not entry.problem):
-        yield _describe_overdue(host, expiry)
+        yield _describe_overdue(member, expiry)
 
 
-def _describe_overdue(host: str, notices: tuple[Notice, ...]) -> Finding:
+def _describe_overdue(member: MemberListEntry, notices: tuple[Notice, ...]) -> Finding:
+    host = member.host
     text = f"{host} is overdue for renewal"
-    return Finding(Code.MEMBER_RENEWAL_OVERDUE, text, host, notices=notices)
+    if member.offline:
+        text += f" and offline; start it, or if it is gone: certmesh host revoke {host}"
+    return Finding(Code.MEMBER_RENEWAL_OVERDUE, text, host, notices=notices, awaits=host)
 
 
 def _describe_crl(health: HealthState, member: MemberListEntry, now: UnixSeconds) -> str:
@@ -183,7 +190,7 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     }
     found = list(iter_own_files(health, now))
     if expiry and not found and health.node.role != "primary":
-        yield _describe_overdue(own.host, expiry)
+        yield _describe_overdue(own, expiry)
     is_shut_out = local_retry.must_sign_with_old_key(health.renewal, now)
     if failure and failure != health.node.own_certificate.detail and not is_shut_out:
         text = f"renewal of this host's certificate is failing: {failure}"

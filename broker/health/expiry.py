@@ -8,6 +8,7 @@ from broker.guests.expiry import find_overdue_guests
 from broker.health import devices
 from broker.health.finding import Finding, Notice
 from broker.health.state import HealthState
+from broker.renewal.deployed_certificates import get_served_state
 from broker.ssh.health import find_expiring_user_certificates
 from broker.units import UnixSeconds
 from broker.wire.problems import ProblemCode as Code
@@ -50,11 +51,16 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
     """On the primary, warn about guests and SSH users."""
     for guest in find_overdue_guests(health.node, now):
         end, label, command = guest.not_after, guest.label, guest.command
+        holder = health.ledger.get_guest(guest.guest_id)
+        owner = health.ledger.member(holder.owner) if holder else None
+        if holder and get_served_state(health.node, holder, now) == "expired":
+            continue  # it is listed as `service.expired`
         yield Finding(
             Code.GUEST_EXPIRING if end > now else Code.GUEST_EXPIRED,
             f"the certificate of {label} {_format(end, now)}: {command}",
             label,
             remedy=command,
+            awaits=owner.host if owner else "",
             notices=(
                 Notice("guest.expiring", guest.guest_id, label, command, guest.step, str(end)),
                 *devices.alert_mismatch(health, guest.guest_id, label),

@@ -33,12 +33,14 @@ class Finding(HealthProblem, frozen=True):
     """A problem with its alerts.
 
     `is_delegated` leaves the alert to another one, or to the host, which has the same targets or
-    is off. `effects` are the problems that this one stands for in the list.
+    is off. `effects` are the problems that this one stands for in the list. `awaits` names the
+    host that ends the problem by renewing, which it cannot do while it is absent.
     """
 
     notices: tuple[Notice, ...] = ()
     is_delegated: bool = False
     effects: tuple["Finding", ...] = ()
+    awaits: str = ""
 
 
 def attach(problem: Problem, notices: Iterable[Notice]) -> Finding:

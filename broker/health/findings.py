@@ -125,7 +125,7 @@ def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
             entries = deployments.list_services(health.node, row.member_id, row.host, now)
             found += certificates.iter_of_host(health, member, now)
             found += services.iter_problems(health.node, entries, now)
-    return found
+    return causes.absorb_renewals(health, found, now)
 
 
 def collect_without_ledger(health: HealthState, at: Moment, failure: StorageError) -> list[Problem]:
@@ -443,8 +443,9 @@ def _collect_outage_tolerance(
     subject = f"{outage.short_members} hosts expire" if many else f"{weakest} expires"
     first = f", starting with {weakest}" if many else ""
     warning = f"the outage budget of {budget} is not met: {subject} within that time{first}"
-    yield Problem(
+    yield Finding(
         ProblemCode.OUTAGE_BUDGET_NOT_MET,
         warning if already_reported or not advice else f"{warning}: {advice}",
         host,
+        awaits=host if outage.planned_s >= outage.budget_s else "",
     )

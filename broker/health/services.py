@@ -56,7 +56,14 @@ def iter_problems(
         else:
             code = Code.SSH_HOST_SETUP
             notices = (Notice("ssh.failing", member_id, host, entry.detail, delay_ms=SSH_DELAY_MS),)
-        yield Finding(code, entry.warning, host, remedy=entry.hint, notices=notices)
+        awaits = host if _needs_renewal(node, member_id, entry, now) else ""
+        yield Finding(code, entry.warning, host, remedy=entry.hint, notices=notices, awaits=awaits)
+
+
+def _needs_renewal(node: NodeState, member_id: str, entry: Deployment, now: UnixSeconds) -> bool:
+    if (member_id, entry.name) in find_objections(node, now).ungranted:
+        return False
+    return entry.state == "expired" or (entry.state, entry.step) == ("failed", "issue")
 
 
 def _alert(

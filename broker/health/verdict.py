@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from broker.clock import boottime_ms
 from broker.core.caller import Moment
 from broker.errors import MeshError, StorageError
-from broker.health import findings
+from broker.health import causes, findings
 from broker.health.finding import Finding, Notice, list_notices
 from broker.health.outage import build_outage_tolerance_view
 from broker.health.rules import RULES, get_rule
@@ -61,9 +61,11 @@ def assess(health: HealthState, at: Moment) -> Verdict:
     outage = build_outage_tolerance_view(health, mesh, at.now) if mesh is not None else None
     deployments = findings.list_deployment_overview(health, at.now)
     found = findings.collect(health, outage, deployments, at)
-    own = _record(health, found, at)
     received = _get_received(health) if mesh is not None else {}
     primary = node.get_remote_primary_endpoint()
+    if node.role == "standby" and primary is not None:
+        found = causes.drop_absorbed(health, found, received.get(primary.host, ()), at.now)
+    own = _record(health, found, at)
     knows_mesh = node.role == "primary" or (primary is not None and primary.host in received)
     # This node's own findings are newer, and it knows that it is not offline.
     known = {(p.code, p.subject) for p in own} | {(ProblemCode.MEMBER_OFFLINE, node.host)}
@@ -179,7 +181,7 @@ def _record(health: HealthState, found: Iterable[Problem], at: Moment) -> tuple[
     for problem in found:
         rule = get_rule(problem.code)
         remedy = problem.remedy if isinstance(problem, HealthProblem) else ""
-        is_error = isinstance(problem, Finding) and problem.severity == "error"
+        is_error = isinstance(problem, Finding) and _is_error(problem)
         problems.append(
             HealthProblem(
                 code=problem.code,
@@ -192,6 +194,11 @@ def _record(health: HealthState, found: Iterable[Problem], at: Moment) -> tuple[
         )
     health.found, health.found_at, health.found_as = _sort(problems), at, health.node.role
     return health.found
+
+
+def _is_error(finding: Finding) -> bool:
+    of_effects = (get_rule(effect.code).severity for effect in finding.effects)
+    return "error" in (finding.severity, *of_effects)
 
 
 def _get_received(health: HealthState) -> Mapping[str, tuple[HealthProblem, ...]]:

@@ -43,6 +43,7 @@ from broker.wire.notifications import (
     NotificationsView,
     SendTestNotification,
 )
+from broker.wire.problems import ProblemCode
 from broker.wire.work import NotificationResult, SendNotification, WorkFailed, WorkResult
 
 WEBHOOK = "webhook"
@@ -75,7 +76,9 @@ def make_notification_builder(
     notifications: NotificationState, now: UnixSeconds
 ) -> delivery.NotificationBuilder:
     mesh = notifications.node.membership.mesh_name if notifications.node.membership else ""
-    return delivery.NotificationBuilder(mesh, notifications.node.host, now)
+    expired = (p for p in notifications.health.found if p.code == ProblemCode.MEMBER_EXPIRED)
+    remedies = {problem.subject: problem.remedy for problem in expired}
+    return delivery.NotificationBuilder(mesh, notifications.node.host, now, remedies)
 
 
 def queue_notification(

@@ -16,7 +16,7 @@ from broker.notifications.logic.alerts import (
     parse_problem_subject,
     sanitize_line,
 )
-from broker.notifications.logic.messages import TEXTS, get_alert_text
+from broker.notifications.logic.messages import EXPIRES, TEXTS, get_alert_text
 from broker.units import DAY_S, Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
 
@@ -170,16 +170,22 @@ class NotificationRateLimitWindow(msgspec.Struct, frozen=True):
 
 
 class NotificationBuilder(msgspec.Struct, frozen=True):
-    """Builds notifications with this node as the sender."""
+    """Builds notifications with this node as the sender.
+
+    `remedies` has the remedy of each expired host, which depends on the policy.
+    """
 
     mesh: str
     node: str
     now: UnixSeconds
+    remedies: Mapping[str, str] = msgspec.field(default_factory=dict)
 
     def build_alert_notification(self, notice_id: str, alert: Alert) -> Notification:
         """Build the notification for a single alert."""
         left_s = int(alert.mark) - self.now if alert.mark else None
         text = get_alert_text(alert)
+        if left_s is not None and left_s <= 0:
+            text = replace(text, summary=text.summary.replace(EXPIRES, "has expired"))
         left = format_time_remaining(left_s or 0)
         _, service = parse_service_subject(alert.about)
         values = {
@@ -190,6 +196,8 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
         }
         values["problem"] = parse_problem_subject(alert.about)[1]
         hint = text.hint.format(**values)
+        if alert.event == "member.expired" and not service:
+            hint = self.remedies.get(alert.host, hint)
         summary = sanitize_line(text.summary.format(**values), SUMMARY_LENGTH_MAX)
         is_urgent = left_s is not None and left_s <= _URGENT_S.get(alert.event, 0)
         return Notification(

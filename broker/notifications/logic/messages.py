@@ -30,6 +30,8 @@ class AlertText(msgspec.Struct, frozen=True, kw_only=True):
     hint: str = ""
 
 
+EXPIRES = "expires in {left}"
+"""The phrase of a summary that becomes "has expired" once no time is left."""
 TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
     {
         "renewal.failed": AlertText(

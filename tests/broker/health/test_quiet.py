@@ -9,7 +9,7 @@ from broker.units import DAY_S
 from broker.wire.base import Reply
 from broker.wire.deployments import DeploymentReport
 from broker.wire.facts import PolicyChanged
-from broker.wire.failover import PromoteNode
+from broker.wire.failover import PromoteNode, StepDown
 from broker.wire.guests import AuthorizeServiceCertificate, IssueServiceCertificate
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
@@ -162,3 +162,88 @@ def test_blocked_takeover_is_one_problem_whose_remedy_works(mesh, monkeypatch):
     assert (problem.code, problem.remedy) == ("primary.silent", "certmesh standby promote")
     birch.ask(Service.CONSOLE, PromoteNode("ann"), Reply)
     mesh.run(20_000, until=lambda: mesh.is_active_primary(birch))
+
+
+@pytest.mark.parametrize(
+    ("role", "grace_s", "advice"),
+    [("member", 0, "expired_grace="), ("standby", 365 * DAY_S, "start birch")],
+)
+def test_expired_host_is_one_problem_and_one_alert_with_its_remedy(mesh, role, grace_s, advice):
+    atlas = mesh["atlas"]
+    set_policy(mesh, expired_grace_s=grace_s)
+    if role == "standby":
+        mesh.nominate_standby("birch")
+    deploy(mesh, "birch")
+    switch_off(mesh, "birch", 60)
+    if role == "standby":
+        atlas.ask(Service.CONSOLE, PromoteNode("ann"), Reply)
+    let_time_pass(mesh, 21 * DAY_S)
+    renew_members(mesh, "atlas")
+    assert len(get_status(atlas).problems) == 1
+    sent = len(list_events(atlas))
+    let_time_pass(mesh, 10 * DAY_S)
+    let_time_pass(mesh, ROUTINE_S)
+    [problem], [alert] = get_status(atlas).problems, list_notifications(atlas)[sent:]
+    assert problem.code == alert.event == "member.expired"
+    assert advice in problem.remedy
+    assert alert.hint == problem.remedy
+
+
+def test_offline_host_stands_for_its_expired_service_on_both_key_holders(mesh):
+    mesh.join("pi", 9)
+    mesh.nominate_standby("pi")
+    deploy(mesh, "birch")
+    switch_off(mesh, "birch", 11 * DAY_S)
+    mesh.run(10_000)
+    for host in ("atlas", "pi"):
+        [problem] = get_status(mesh[host]).problems
+        assert (problem.code, problem.severity) == ("member.offline", "error")
+    assert list_events(mesh["atlas"]) == ["problem.raised"]
+
+
+def test_expired_service_is_not_also_alerted_as_a_device(mesh):
+    deploy(mesh, "atlas")
+    let_time_pass(mesh, 11 * DAY_S)
+    assert list_events(mesh["atlas"]) == ["member.expired"]
+
+
+def test_removed_service_is_not_the_next_expiry(mesh):
+    entry = deploy(mesh, "birch")
+    assert get_status(mesh["atlas"]).guests.ends_at == entry.not_after
+    report(mesh, "birch")
+    assert get_status(mesh["atlas"]).guests.ends_at is None
+
+
+def test_stopped_standby_is_not_listed_online(mesh):
+    mesh.nominate_standby("birch")
+    mesh["birch"].ask(Service.WATCHDOG, StepDown("pool stop", closing=True), Reply)
+    mesh.probe(mesh["birch"])
+    assert {m.host: m.state for m in get_status(mesh["atlas"]).members}["birch"] == "away"
+
+
+def test_absent_host_is_not_online_after_a_start(mesh):
+    mesh.run(8_000)
+    switch_off(mesh, "birch", 100)
+    mesh["atlas"].restart()
+    assert {m.host: m.state for m in get_status(mesh["atlas"]).members}["birch"] == "away"
+
+
+def test_absent_server_with_only_a_hook_must_confirm_a_revocation(mesh):
+    mesh["birch"].broker.paths.settings.write_text(
+        '[[hook]]\nname = "web"\ncommand = ["/bin/true"]\n'
+    )
+    mesh.join("pi", 9)
+    report(mesh, "birch")
+    mesh["birch"].down = mesh["pi"].down = True
+    mesh["atlas"].ask(Service.CONSOLE, RevokeMember("pi", "stolen", "ann"), Reply)
+    let_time_pass(mesh, ROUTINE_S)
+    assert "revocation.unenforced" in [p.code for p in get_status(mesh["atlas"]).problems]
+
+
+def test_reworded_redundancy_alert_still_covers_the_absence(mesh, monkeypatch):
+    mesh.nominate_standby("birch")
+    deploy(mesh, "birch")
+    switch_off(mesh, "birch", ROUTINE_S)
+    monkeypatch.setattr("broker.health.hosts.describe_absence", lambda *_: "birch is down")
+    let_time_pass(mesh, ROUTINE_S)
+    assert list_events(mesh["atlas"]) == ["redundancy.lost"]

@@ -136,3 +136,10 @@ def test_queued_notification_expires_only_after_at_least_one_delivery_attempt() 
     tried = fresh.copy_with_delivery_attempt_result((), ("ntfy",), "status 500")
     assert tried.is_expired(day_later)
     assert not tried.is_expired(UnixSeconds(day_later - 1))
+
+
+@pytest.mark.parametrize("kind", ["ca", "root", "guest", "ssh", "member"])
+def test_alert_after_the_expiry_does_not_count_down(kind) -> None:
+    alert = Alert(f"{kind}.expiring", "ab", "tv", 100, mark="100")
+    notice = NotificationBuilder("home", "atlas", 100).build_alert_notification("1", alert)
+    assert "has expired" in notice.summary

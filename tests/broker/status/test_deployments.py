@@ -181,7 +181,7 @@ def test_expiry_follows_the_deployed_certificate_of_a_silent_host(mesh: InProces
     newest = issue(mesh)
     mesh["nas"].down = True
     advance_clock_and_check_alerts(mesh, HOUR_S * 1000)
-    assert list_notified_events(atlas) == [("guest.expiring", "wiki")]
+    assert [p.code for p in get_status(atlas).problems] == ["member.offline"]
     guest = atlas.ask(Service.CONSOLE, GetGuest("wiki"), GuestView).guest
     assert (guest.not_after, guest.served) == (deployed.not_after, "stale")
     expiries = read_metric(atlas, Metric.GUEST_NOT_AFTER_TIMESTAMP_SECONDS)
@@ -191,7 +191,7 @@ def test_expiry_follows_the_deployed_certificate_of_a_silent_host(mesh: InProces
     assert in_use == {deployed.serial: True, newest.serial: False}
 
     advance_clock_and_check_alerts(mesh, 3 * HOUR_S * 1000)
-    assert ("member.expired", "nas") in list_notified_events(atlas)
+    assert [p.severity for p in get_status(atlas).problems if p.subject == "nas"] == ["error"]
     [entry] = [entry for entry in get_status(atlas).deployments if entry.problem]
     assert (entry.name, entry.state, entry.offline) == ("wiki", "expired", True)
 

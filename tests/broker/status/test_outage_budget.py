@@ -90,11 +90,7 @@ def test_member_that_stops_renewing_is_reported_as_breaking_the_outage_budget(
     assert (outage.met, outage.weakest, outage.short_members) == (False, "cedar", 1)
     assert outage.survives_until == end
     assert "certmesh host revoke cedar" in outage.advice
-    assert has_status_warning(
-        mesh,
-        "the outage budget of 7d is not met: cedar expires within that time",
-        "cedar is offline",
-    )
+    assert [p.code for p in status(mesh).problems if p.subject == "cedar"] == ["member.offline"]
     assert compliance_states_and_hints(mesh)["outage-budget"] == ("fail", outage.advice)
     mesh["atlas"].ask(Service.CONSOLE, RevokeMember("cedar", "gone", "ann"), RevocationAnswer)
     assert get_outage_budget_status(mesh).met
