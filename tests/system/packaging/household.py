@@ -7,9 +7,11 @@ one port for each way to check a client's certificate.
 import json
 import ssl
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
+from broker.clock import boottime_ms
 from broker.runtime.exit_codes import Exit
 from broker.units import DAY_S
 from tests.support.polling import eventually
@@ -38,6 +40,7 @@ CREDENTIALS = {
     " --key /etc/ssl/certmesh/sync/key.pem",
 }
 VISIT_INTERVAL_S = 1
+SLOW_VISIT_S = 3
 
 
 class Household(Home):
@@ -45,7 +48,8 @@ class Household(Home):
         super().__init__(directory, stack)
         self.clock = ShiftedClock(directory)
         self.on, self.faults = set(SERVICES), []
-        self._power = threading.Lock()  # no server goes off in the middle of a visit
+        self._event, self._starting, self._has_crashed = "", set(), False
+        self._visiting = {(name, way): threading.Lock() for name in SERVERS for way in PORTS}
 
     @property
     def day(self):
@@ -57,6 +61,10 @@ class Household(Home):
 
     def log(self, text):
         print(f"day {self.day:.1f}: {text}", flush=True)  # noqa: T201 (shown on failure)
+
+    def begin(self, event):
+        self._event = event
+        self.log(event)
 
     def record_fault(self, text):
         self.log(f"FAULT: {text}")
@@ -107,19 +115,50 @@ class Household(Home):
         check = f"certmesh trust check --enable --for nginx --site {site} --backend 8080 --yes"
         self.sh(name, f"{check} >>{config}; systemctl restart nginx")
 
+    def jump(self, seconds):
+        with self._between_visits():
+            self.begin("the clock jumps")
+            self.clock.advance(seconds)
+
     def switch_off(self, name, *, cleanly=True):
-        self.log(f"{name} {'shuts down' if cleanly else 'dies'}")
-        with self._power:
+        with self._between_visits():
+            self.begin(f"{name} {'shuts down' if cleanly else 'dies'}")
             self.on.remove(name)
+            self._has_crashed |= not cleanly
         if cleanly:
             self.hosts[name].shut_down()
         else:
             self.hosts[name].power_off()
 
     def switch_on(self, name):
-        self.log(f"{name} boots")
-        super().switch_on(name)
-        self.on.add(name)
+        with self._starting_node(name, "boots"):
+            super().switch_on(name)
+            self.on.add(name)
+
+    def upgrade(self, name, package):
+        (self.hosts[name].files / "new.deb").write_bytes(package)
+        with self._starting_node(name, "is upgraded"):
+            self.sh(name, "dpkg --force-unsafe-io --install /new.deb; rm /new.deb")
+
+    @contextmanager
+    def _starting_node(self, name, event):
+        self.begin(f"{name} {event}")
+        self._starting.add(name)
+        yield
+        if name in SERVERS:
+            eventually(lambda: not self._is_between_runs(name), within_s=90)
+        self._starting.remove(name)
+
+    def _is_between_runs(self, name):
+        """Return whether a boot or an upgrade has the node's local port closed right now."""
+        return name in self._starting and not self.sh(name, "ss -Hltn sport = :7649").strip()
+
+    @contextmanager
+    def _between_visits(self):
+        with ExitStack() as stack:
+            for lock in self._visiting.values():
+                stack.enter_context(lock)
+            yield
 
     def get_status(self, name):
         """Ask the API, because starting the CLI for each poll would starve the nodes."""
@@ -154,29 +193,47 @@ class Household(Home):
     def visit(self, server, way, client="phone"):
         """Return the HTTP status, followed by any error of curl."""
         site = f"{SERVICES[server]}.home.arpa:{PORTS[way]}"
-        script = f"""curl -s -m 20 -o /dev/null -w '%{{http_code}} %{{errormsg}}' \
+        script = f"""curl -s -m 60 -o /dev/null -w '%{{http_code}} %{{errormsg}}' \
             --capath /nonexistent {CREDENTIALS[client]} \
             --resolve {site}:{self.addresses[server]} https://{site}/ || true"""
         return self.sh(client, script).strip()
 
     @contextmanager
-    def keep_visiting(self, *ways):
-        """Record a fault whenever a server that is on starts to refuse the phone."""
+    def keep_visiting(self):
+        """Visit each site of each server that is on. Log every refusal, and the totals."""
         done = threading.Event()
-        with ThreadPoolExecutor(1) as pool:
-            visits = pool.submit(self._visit_until, done, ways)
+        with ThreadPoolExecutor(len(self._visiting)) as pool:
+            visitors = {s: pool.submit(self._visit_until, done, *s) for s in self._visiting}
             try:
                 yield
             finally:
                 done.set()
-                visits.result()
+                for site, visitor in visitors.items():
+                    self.log(f"visits to {site}: {dict(visitor.result())}")
 
-    def _visit_until(self, done, ways):
-        previous = {}
+    def _visit_until(self, done, server, way):
+        outcomes = Counter()
         while not done.wait(VISIT_INTERVAL_S):
-            with self._power:
-                answers = {(n, way): self.visit(n, way) for n in self.servers_on for way in ways}
-            for site, answer in answers.items():
-                if answer not in {"200", previous.get(site)}:
-                    self.record_fault(f"{site} refused the phone: {answer}")
-            previous = answers
+            with self._visiting[server, way]:
+                if server in self.on:
+                    outcomes[self._judge_visit(server, way)] += 1
+        return outcomes
+
+    def _judge_visit(self, server, way):
+        was_closed, started_ms = self._is_between_runs(server), boottime_ms()
+        answer = self.visit(server, way)
+        took_s = (boottime_ms() - started_ms) / 1000
+        text = f"{server} {way} answered {answer} in {took_s:.0f} s ({self._event})"
+        if answer == "200":
+            if took_s >= SLOW_VISIT_S:
+                self.log(f"slow: {text}")
+            return "admitted"
+        if way != "crl" and (was_closed or self._is_between_runs(server)):
+            excuse = "own node not listening"
+        elif way == "ocsp" and self._has_crashed:
+            excuse = "possible partition"
+        else:
+            self.record_fault(text)
+            return "refused"
+        self.log(f"{excuse}: {text}")
+        return excuse

@@ -1,8 +1,8 @@
 """Ninety days in a home whose machines get switched off, and where nobody repairs anything.
 
-The phone visits the sites that read the CRL every second throughout. The revocation check needs the
-node on its own host, so it is exempt during boots and upgrades. OCSP needs a primary that has
-heard from the other hosts, so it is tried once each event or clock jump is over.
+The phone visits every site every second throughout. Only two refusals are excused: by a site whose
+own node is not listening during its boot or upgrade, and by OCSP after the primary's crash, which
+the survivor cannot tell from a partition.
 
 A run is long, so it goes on after a fault and reports them all at the end.
 """
@@ -58,10 +58,12 @@ def find_unrenewed(home):
     return [f"{path} has {s / DAY_S:.1f} d left" for path, s in left.items() if s <= RENEWED_WITH_S]
 
 
-def find_refusals(home):
+def require_admission(home):
     clients = ["phone", *home.on & {"laptop"}]
     visits = [(n, way, client) for n in home.servers_on for way in PORTS for client in clients]
-    return [(*visit, answer) for visit in visits if (answer := home.visit(*visit)) != "200"]
+    for visit in visits:
+        if (answer := home.visit(*visit)) != "200":
+            home.record_fault(f"{visit} got {answer}")
 
 
 def find_problems(home):
@@ -76,15 +78,15 @@ def find_problems(home):
 
 
 def settle(home):
-    expect(home, lambda home: find_unrenewed(home) + find_problems(home) + find_refusals(home))
+    expect(home, lambda home: find_unrenewed(home) + find_problems(home))
+    require_admission(home)
 
 
 def settle_and_watch(home):
     """Stay long enough for any alert that is due to arrive."""
     until_ms = boottime_ms() + ALERT_HOLD_S * TIME_SCALE * 1000
     settle(home)
-    with home.keep_visiting("ocsp"):
-        threading.Event().wait(max(0, until_ms - boottime_ms()) / 1000)
+    threading.Event().wait(max(0, until_ms - boottime_ms()) / 1000)
 
 
 def compute_time_to_renewal_s(home):
@@ -96,11 +98,9 @@ def compute_time_to_renewal_s(home):
 def pass_days(home, days):
     """Stop the clock wherever a running host has something to renew."""
     until_s = home.clock.ahead_s + round(days * DAY_S)
-    with home.keep_visiting("check"):
-        while left_s := until_s - home.clock.ahead_s:
-            home.clock.advance(min(left_s, compute_time_to_renewal_s(home)))
-            home.log("the clock has jumped")
-            settle_and_watch(home)
+    while left_s := until_s - home.clock.ahead_s:
+        home.jump(min(left_s, compute_time_to_renewal_s(home)))
+        settle_and_watch(home)
 
 
 @contextmanager
@@ -121,8 +121,7 @@ def find_standby(home):
 
 def reboot(home, name):
     home.switch_off(name)
-    with home.keep_visiting("check"):
-        expect(home, find_refusals)
+    require_admission(home)
     home.switch_on(name)
     settle(home)
 
@@ -130,9 +129,7 @@ def reboot(home, name):
 def upgrade(home):
     primary = home.find_primary()
     for name in ("laptop", find_standby(home), primary):
-        home.log(f"{name} is upgraded")
-        (home.hosts[name].files / "new.deb").write_bytes(build_package("1.0.1"))
-        home.sh(name, "dpkg --force-unsafe-io --install /new.deb; rm /new.deb")
+        home.upgrade(name, build_package("1.0.1"))
         settle(home)
     if home.find_primary() != primary:
         home.record_fault(f"the upgrade took the CA from {primary}")
@@ -176,11 +173,10 @@ def live_ninety_days(home):
 def lose_primary(home):
     """Return the survivor, once it has renewed its certificates without being asked."""
     home.switch_off(home.find_primary(), cleanly=False)
-    with home.keep_visiting("check"):
-        with expect_alerts(home, "failover.promoted"):
-            survivor = home.find_primary()
-        home.clock.advance(compute_time_to_renewal_s(home))
-        expect(home, find_unrenewed)
+    with expect_alerts(home, "failover.promoted"):
+        survivor = home.find_primary()
+    home.jump(compute_time_to_renewal_s(home))
+    expect(home, find_unrenewed)
     return survivor
 
 
@@ -189,7 +185,7 @@ def test_home_needs_no_repair_for_ninety_days_and_then_fails_over(home):
     settle(home)
     assert (home.find_primary(), home.list_alerts()) == ("atlas", [])
 
-    with home.keep_visiting("crl"):
+    with home.keep_visiting():
         live_ninety_days(home)
         survivor = lose_primary(home)
 
