@@ -85,6 +85,12 @@ def _has_stopped_since(failover: FailoverState, host: str, history: ProbeHistory
     return report is not None and (report.stopping or history.life not in ("", report.life))
 
 
+def _failed_before_first_report(failover: FailoverState, host: str, history: ProbeHistory) -> bool:
+    """Return whether `host` may still have been switched off when its latest probe failed."""
+    report = failover.role_reports.get(host)
+    return report is not None and bool(history.error and report.life) and not history.life
+
+
 def record_inbound_member_heartbeat(failover: FailoverState, host: str, now_ms: Millis) -> None:
     """Record an inbound heartbeat from a plain member."""
     inbound = failover.member_contacts
@@ -172,7 +178,7 @@ def find_standby_problem(
         failover.probe_history.get(host),
         failover.node.get_other_key_holder_endpoints().get(host),
     )
-    if history is None or endpoint is None:
+    if history is None or endpoint is None or _failed_before_first_report(failover, host, history):
         return StandbyProblem("unready", "it has not been probed yet")
     if reason := _probe_failure_reason(failover, host):
         return StandbyProblem(UNREACHABLE, reason)

@@ -11,7 +11,14 @@ from broker.roster.doubt import find_doubt
 from broker.runtime import restart_note
 from broker.wire.base import Ack
 from broker.wire.events import RoleChanged
-from broker.wire.failover import PromoteNode, PromotionAnswer, StepDown, StepDownAnswer
+from broker.wire.failover import (
+    ListStandbys,
+    PromoteNode,
+    PromotionAnswer,
+    StandbyListView,
+    StepDown,
+    StepDownAnswer,
+)
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe, ReportProbeResults
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
@@ -155,6 +162,22 @@ def test_primary_hands_over_after_quick_restarts_of_the_standby(
         servers.probe(birch)
     stop = StepDown("pool stop", closing=True)
     assert servers["atlas"].ask(Service.WATCHDOG, stop, StepDownAnswer).successor == "birch"
+
+
+def test_standby_that_boots_after_the_primary_has_no_blocked_port(servers: InProcessMesh) -> None:
+    def get_state() -> str:
+        return atlas.ask(Service.CONSOLE, ListStandbys(), StandbyListView).lines[1].state
+
+    atlas, birch = servers["atlas"], servers["birch"]
+    birch.down = True
+    atlas.restart()
+    servers.run(SETTLE_MS)
+    birch.restart()
+    for work in (servers.probe, servers.sync, servers.probe):
+        work(birch)
+    assert get_state() == "unready"
+    servers.run(SETTLE_MS)
+    assert get_state() == "ready"
 
 
 def test_stopped_standby_is_offline_at_once(servers: InProcessMesh) -> None:
