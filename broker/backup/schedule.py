@@ -169,7 +169,9 @@ def start_backup_if_due(backups: BackupState, now_ms: Millis, now: UnixSeconds) 
         replaced = _is_kit_replaced(backups, "")
     else:
         replaced = _have_keys_changed_since(backups, last.last_scheduled_backup)
-    if replaced or now_ms - backups.core.started_ms >= min(STARTUP_DELAY_MS, every.ms):
+    is_overdue = last is not None and thresholds.is_backup_overdue(last.at, every.s, now)
+    has_settled = now_ms - backups.core.started_ms >= min(STARTUP_DELAY_MS, every.ms)
+    if replaced or is_overdue or has_settled:
         start_backup_in_background(backups, None, "broker", now, lambda _batch, _outcome: None)
 
 
