@@ -40,7 +40,7 @@ def _iter_explanations(
         if label in row.new_since and _fails_only_its_probe(node, report, at.now):
             yield at.now - row.new_since[label], get_period_s(node, member_id)
     has_lost_grant = (member_id, label) in find_objections(node, at.now).ungranted
-    if has_lost_grant or notice.event not in _RENEWAL_EVENTS:
+    if has_lost_grant or not _awaits_renewal(notice, report, at.now):
         return  # the next renewal will not end it
     if member_id in health.apart_ms and not _is_offline(node, member_id, at.now):
         yield (at.now_ms - health.apart_ms[member_id]) // 1000, health.settings.health.grace.s
@@ -73,9 +73,18 @@ def _is_offline(node: NodeState, member_id: str, now: UnixSeconds) -> bool:
     return presence.is_offline(node, node.ledger.member(member_id), now)
 
 
+def _awaits_renewal(notice: Notice, report: DeploymentReport | None, now: UnixSeconds) -> bool:
+    if notice.event == "served.mismatch":
+        return report is not None and _is_expired(report, now)
+    return notice.event in _RENEWAL_EVENTS
+
+
+def _is_expired(report: DeploymentReport, now: UnixSeconds) -> bool:
+    return report.not_after is not None and report.not_after <= now
+
+
 def _fails_only_its_probe(node: NodeState, report: DeploymentReport, now: UnixSeconds) -> bool:
-    is_expired = report.not_after is not None and report.not_after <= now
-    if is_expired or report.serial in find_objections(node, now).revoked:
+    if _is_expired(report, now) or report.serial in find_objections(node, now).revoked:
         return False
     return report.step == "probe" and judge_report(report) in {"stale", "failed"}
 

@@ -122,6 +122,17 @@ def test_overdue_service_has_time_to_renew_after_a_boot(mesh):
     assert "renewal.failed" in list_events(atlas)
 
 
+def test_expired_service_may_fail_its_probe_while_it_renews_after_a_boot(mesh):
+    atlas, entry = mesh["atlas"], deploy(mesh, "atlas")
+    mesh.clock.advance(11 * DAY_S * 1000)
+    atlas.restart()
+    report(mesh, "atlas", replace(entry, state="stale", step="probe", detail="it expired"))
+    mesh.run(28_000)
+    assert list_events(atlas) == []
+    let_time_pass(mesh, ROUTINE_S)
+    assert "served.mismatch" in list_events(atlas)
+
+
 @pytest.mark.parametrize(("lost", "left"), [("birch", "atlas"), ("atlas", "birch")])
 def test_loss_of_half_a_pair_is_one_problem_and_one_alert(mesh, lost, left):
     mesh.nominate_standby("birch")
