@@ -146,6 +146,8 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
         return Problem(
             ProblemCode.BACKUP_OVERDUE, "the new recovery kit opens no backup of this host yet"
         )
+    if _is_starting_up(backups, boottime_ms()) or backups.progress.running:
+        return None  # a host that was switched off catches up by itself
     if last is not None and thresholds.is_backup_overdue(last.at, every_s, now):
         return Problem(
             ProblemCode.BACKUP_OVERDUE,
@@ -156,7 +158,7 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
 
 def start_backup_if_due(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> None:
     """Start a backup if the interval has elapsed or the CA or the kit was replaced."""
-    every, progress = backups.settings.backup.every, backups.progress
+    progress = backups.progress
     if (
         progress.running
         or now_ms < progress.not_before_ms
@@ -169,10 +171,13 @@ def start_backup_if_due(backups: BackupState, now_ms: Millis, now: UnixSeconds) 
         replaced = _is_kit_replaced(backups, "")
     else:
         replaced = _have_keys_changed_since(backups, last.last_scheduled_backup)
-    is_overdue = last is not None and thresholds.is_backup_overdue(last.at, every.s, now)
-    has_settled = now_ms - backups.core.started_ms >= min(STARTUP_DELAY_MS, every.ms)
-    if replaced or is_overdue or has_settled:
+    if replaced or not _is_starting_up(backups, now_ms):
         start_backup_in_background(backups, None, "broker", now, lambda _batch, _outcome: None)
+
+
+def _is_starting_up(backups: BackupState, now_ms: Millis) -> bool:
+    delay_ms = min(STARTUP_DELAY_MS, backups.settings.backup.every.ms)
+    return now_ms - backups.core.started_ms < delay_ms
 
 
 def start_backup_in_background(

@@ -1,6 +1,4 @@
-"""A backup waits after a start, unless `status` would warn of it meanwhile."""
-
-import pytest
+"""A backup waits after a start, and `status` does not ask for one meanwhile."""
 
 from broker.backup import schedule
 from broker.clock import wall_clock_s
@@ -9,12 +7,11 @@ from broker.wire.codec import encode_untagged_struct
 from tests.support.mesh.in_process_broker import InProcessBroker
 
 
-@pytest.mark.parametrize(("age_days", "starts"), [(1, False), (3, True)])
-def test_only_an_overdue_backup_starts_at_once(home, monkeypatch, age_days, starts):
+def test_backup_is_overdue_only_after_the_startup_delay(home, monkeypatch):
     broker = InProcessBroker.create_with_new_mesh(home, backup={"every": "1d"})
-    now, started = wall_clock_s(), []
-    monkeypatch.setattr(schedule, "start_backup_in_background", lambda *call: started.append(call))
-    last = schedule.LastBackup(now - age_days * DAY_S, "old.cmbackup", "")
+    backups, now = broker.subsystems.backups, wall_clock_s()
+    last = schedule.LastBackup(now - 3 * DAY_S, "old.cmbackup", "")
     broker.ledger.set_local_value(schedule.LOCAL_BACKUP, encode_untagged_struct(last))
-    schedule.start_backup_if_due(broker.subsystems.backups, broker.subsystems.core.started_ms, now)
-    assert bool(started) == starts
+    assert schedule.build_backup_warning(backups, now) is None
+    monkeypatch.setattr(schedule, "STARTUP_DELAY_MS", 0)
+    assert schedule.build_backup_warning(backups, now).code == "backup.overdue"
