@@ -107,6 +107,7 @@ def record_heartbeat(
         fact_level=request.fact_level,
         check_crl=request.check_crl,
         sessions=request.sessions,
+        copies=request.copies,
     )
     original_address = clone_detection.find_original_address(
         node, member, request.peer, request.life, caller.now_ms

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import Meta
 
 from broker.wire import ids, signed_statements
+from broker.wire.backup_copies import CopyReport
 from broker.wire.base import Body, RedactedRepr, with_schema_name
 from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
@@ -86,6 +87,7 @@ class HeartbeatBody(Body, frozen=True):
     deployments: DeploymentExchange | None = None
     check_crl: ids.Count | None = None
     sessions: ids.SessionNames = ()
+    copies: CopyReport | None = None
 
 
 @with_schema_name("RekeyBody")

@@ -4,6 +4,7 @@ from typing import Literal
 
 from broker.wire import ids
 from broker.wire.api import APIRequest, endpoint
+from broker.wire.backup_copies import BackupCopies
 from broker.wire.base import Body, Reply, Request, with_schema_name
 from broker.wire.deployments import Deployment
 from broker.wire.expiry_dates import ExpiringPart
@@ -321,6 +322,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     takeover: TakeoverOutlook | None = None
     devices: GuestsSummary | None = None
     """Like `guests`, but without the services."""
+    backup_copies: BackupCopies | None = None
+    """Null except on the primary."""
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -6,6 +6,7 @@ from msgspec import Meta
 
 from broker.wire import ids, signed_statements
 from broker.wire.api import APIRequest, endpoint
+from broker.wire.backup_copies import CopyOffer, CopyReport
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
@@ -336,6 +337,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         deployments: The state of its service certificates, or None from older releases.
         check_crl: The number of the CRL that its revocation check uses, or None if it runs none.
         sessions: The people with a dashboard session on it.
+        copies: Its copies of the backup, or None if it cannot keep any.
     """
 
     peer: AuthenticatedPeer
@@ -364,6 +366,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     deployments: DeploymentExchange | None = None
     check_crl: ids.Count | None = None
     sessions: ids.SessionNames = ()
+    copies: CopyReport | None = None
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -395,6 +398,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     renew_serial: ids.Hex = ""
     wants_bundle: bool = False
     deployments: DeploymentExchange | None = None
+    copy_offer: CopyOffer | None = None
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):
@@ -434,6 +438,7 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     check_crl: ids.Count | None = None
     elsewhere: tuple[NodeEndpoint, ...] = ()
     sessions: ids.SessionNames = ()
+    copies: CopyReport | None = None
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

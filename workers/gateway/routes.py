@@ -185,6 +185,7 @@ def _build_heartbeat_request(request: routes.HTTPRequest) -> roster.RecordHeartb
         ssh=body.ssh,
         check_crl=body.check_crl,
         sessions=body.sessions,
+        copies=body.copies,
         deployments=body.deployments,
         fact_level=body.fact_level,
     )

@@ -71,6 +71,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> 
         deployments=plan.deployments,
         check_crl=plan.check_crl,
         sessions=plan.sessions,
+        copies=plan.copies,
     )
 
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.units import UnixSeconds
+from broker.wire.backup_copies import CopyReport
 from broker.wire.base import Body
 from broker.wire.ids import Hex, ServedState
 from broker.wire.ssh_trust import SSHHostReport
@@ -42,6 +43,11 @@ class MemberPresence(Body, frozen=True):
     check_crl: int | None = None
     sessions: tuple[str, ...] = ()
     went_silent: bool = False
+    copies: CopyReport | None = None
+
+    @property
+    def has_copies(self) -> bool:
+        return self.copies is not None and bool(self.copies.held)
 
 
 def compute_member_liveness_state(
@@ -80,6 +86,7 @@ class PresenceTable:
         self._skews: dict[str, tuple[UnixSeconds, int]] = {}
         self._by_crl_expiry: dict[UnixSeconds, set[str]] = {}
         self.timer_ids = frozenset(key for key, row in rows.items() if row.timer_s)
+        self.copy_holder_ids = frozenset(key for key, row in rows.items() if row.has_copies)
         for member_id, presence in rows.items():
             self._index_crl_expiry(member_id, presence.crl_until)
 
@@ -91,6 +98,8 @@ class PresenceTable:
         self._rows[member_id] = presence
         if bool(presence.timer_s) != (member_id in self.timer_ids):
             self.timer_ids ^= {member_id}
+        if presence.has_copies != (member_id in self.copy_holder_ids):
+            self.copy_holder_ids ^= {member_id}
         if (
             before is None
             or presence.timer_s  # its next heartbeat is too far off to correct a lost timestamp

@@ -401,6 +401,7 @@ class InProcessMesh:
                 ssh=plan.ssh,
                 check_crl=plan.check_crl,
                 sessions=plan.sessions,
+                copies=None if level else plan.copies,
                 deployments=None
                 if level
                 else omit_unneeded_reports(beat, plan, target.host).deployments,
