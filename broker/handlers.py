@@ -43,7 +43,7 @@ from broker.notifications import outbox
 from broker.processes import leases, registry, remote
 from broker.renewal import expired
 from broker.renewal import handlers as renewal_requests
-from broker.replication import forwarding, journal, key_transfer, reviews, standbys
+from broker.replication import changes, forwarding, journal, key_transfer, reviews, standbys
 from broker.roster import (
     bundle,
     heartbeat,
@@ -84,6 +84,7 @@ HANDLERS = collect_declared_handlers(
     promotion,
     probes,
     forwarding,
+    changes,
     journal,
     key_transfer,
     reviews,

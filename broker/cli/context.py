@@ -185,6 +185,7 @@ class CLIContext:
             )
             api.supervisor_socket = paths.supervisor_socket
         api.primary_wait_ms = self.get_timeout_ms_or_default(PRIMARY_WAIT_MS)
+        api.on_warning = self.screen.report_once
         return PrintRequestClient(api) if self.print_request else api
 
     def confirm(self, question: str, declined: str = "nothing was changed") -> None:

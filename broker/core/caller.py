@@ -51,6 +51,7 @@ class Caller(NamedTuple):
         grant: The grant that is currently bound to `key`.
         address: For a local caller, the peer credentials reported by the Linux kernel.
         forwarded: Set if a standby forwarded the request from its own console.
+        may_change: The request is an operator's, and what it journals is a change to the mesh.
     """
 
     identity: bytes
@@ -65,6 +66,7 @@ class Caller(NamedTuple):
     grant: RemoteWorkerGrant | None = None
     address: str = ""
     forwarded: ForwardedFrom | None = None
+    may_change: bool = False
 
 
 class DeferredReply:

@@ -26,6 +26,7 @@ from broker.wire.base import ErrorReply, Request
 from broker.wire.events import RosterChanged
 from broker.wire.facts import AnyFact
 from broker.wire.forwarding import ForwardedReply
+from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyReply, ReplyEnvelope
 
 REQUEST_ID_BYTES = 16
@@ -139,6 +140,8 @@ class Dispatcher:
     def handle(self, batch: Batch, caller: Caller, request: Request) -> OutgoingReply | None:
         """Authorize and handle a decoded request. Return None if the reply is deferred."""
         bound = self._hooks.handlers.get(type(request), FALLBACK_HANDLER)
+        if caller.service is Service.CONSOLE and bound.handler.may_change_mesh:
+            caller = caller._replace(may_change=True)
         writes_before, facts_before = batch.writes, len(batch.facts)
         try:
             reply = self._call_handler(batch, caller, request, bound)
@@ -149,6 +152,8 @@ class Dispatcher:
             if len(batch.facts) == facts_before and (caller.grant is not None or not caller.key):
                 self._hooks.on_error(batch, caller, request, error)
             reply = wire.convert_error_to_reply(error)
+        if caller.may_change and len(batch.facts) > facts_before:
+            self.core.record_change(caller.request_id)
         if isinstance(reply, DeferredReply):
             self._hooks.on_handled(request, None)
             return None
@@ -198,6 +203,9 @@ class Dispatcher:
             batch.publish(RosterChanged(head.term, head.sequence))
             batch.after_commit.append(lambda: self._hooks.on_commit(batch))
         self._run_after_commit_callbacks(batch)
+        for caller, _ in self.core.resolved:
+            if caller.may_change and batch.facts:  # a deferred reply follows its change's commit
+                self.core.record_change(caller.request_id)
         self._collect_deferred_replies(outgoing)
         return batch.events
 
@@ -265,7 +273,8 @@ class Dispatcher:
         envelope = wire.encode(ReplyEnvelope(caller.request_id, reply))[1]
         is_storable = self._hooks.handlers[caller.forwarded.request].handler.remembered
         is_storable = is_storable and not isinstance(reply, ErrorReply)
-        return ForwardedReply(envelope, self.core.ledger.head.sequence, is_storable)
+        is_unchanged = caller.request_id not in self.core.changes
+        return ForwardedReply(envelope, self.core.ledger.head.sequence, is_storable, is_unchanged)
 
     def _call_handler(
         self, batch: Batch, caller: Caller, request: Request, bound: BoundHandler

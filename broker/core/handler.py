@@ -9,13 +9,18 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller, DeferredReply
 from broker.wire import api
 from broker.wire.base import Request
+from broker.wire.failover import PromoteNode
 from broker.wire.ids import Service
+from broker.wire.key_slots import AddKeySlot, RemoveKeySlot
 from broker.wire.messages import AnyReply
 
 F = TypeVar("F", bound=Callable[[Any, Batch, Caller, Any], AnyReply | DeferredReply])
 
 ALL_SERVICES = frozenset(Service)
 """All services. Even one with no other permissions may register, send heartbeats and deregister."""
+
+_LOCAL_DECISIONS = (AddKeySlot, PromoteNode, RemoveKeySlot)
+"""Decisions about this node alone, which nobody would repeat on another primary."""
 
 
 class RequestHandler(NamedTuple):
@@ -51,6 +56,11 @@ class RequestHandler(NamedTuple):
     def allowed_services(self) -> frozenset[Service]:
         """The services that may send the request."""
         return self.by if isinstance(self.by, frozenset) else frozenset({self.by})
+
+    @property
+    def may_change_mesh(self) -> bool:
+        """Whether its journal records are changes, unlike the record of a backup or an unlock."""
+        return (self.decision or self.is_forwardable) and self.request not in _LOCAL_DECISIONS
 
     @property
     def is_forwardable(self) -> bool:

@@ -15,6 +15,8 @@ from broker.units import Millis, UnixSeconds
 from broker.wire.messages import AnyReply
 from broker.wire.metrics import Metric
 
+CHANGES_MAX = 1024
+
 
 class WaitingCaller(msgspec.Struct):
     """A caller whose reply is deferred."""
@@ -47,6 +49,7 @@ class CoreState(Subsystem):
         write_limiter: Limits the journal rows that peers can cause.
         waiting: Callers with a deferred reply, by request ID.
         resolved: Deferred replies that are ready to be sent.
+        changes: Where the journal ended after each recent change by an operator, by request ID.
         storage_failed_ms: Time of the last failed ledger write.
         storage: Set while ledger writes are failing.
         meter: Counters and histograms for monitoring.
@@ -64,6 +67,7 @@ class CoreState(Subsystem):
     write_limiter: JournalWriteLimiter = msgspec.field(default_factory=JournalWriteLimiter)
     waiting: dict[bytes, WaitingCaller] = msgspec.field(default_factory=dict)
     resolved: list[tuple[Caller, AnyReply]] = msgspec.field(default_factory=list)
+    changes: dict[bytes, int] = msgspec.field(default_factory=dict)
     storage_failed_ms: Millis | None = None
     storage: StorageFailure | None = None
     meter: MetricsRecorder = msgspec.field(default_factory=MetricsRecorder)
@@ -73,6 +77,12 @@ class CoreState(Subsystem):
         """Record the duration of one loop iteration."""
         self.busy_ms_max = max(self.busy_ms_max, duration_ms)
         self.meter.observe_duration_ms(Metric.BROKER_TURN_DURATION_SECONDS, duration_ms)
+
+    def record_change(self, request_id: bytes) -> None:
+        """Remember that an operator's request has just appended to the journal."""
+        self.changes[request_id] = self.ledger.head.sequence
+        if len(self.changes) > CHANGES_MAX:
+            del self.changes[next(iter(self.changes))]
 
     def defer_reply(self, caller: Caller, deadline_ms: int) -> None:
         """Defer the reply to this caller until `resolve_deferred_reply` is called."""

@@ -58,6 +58,11 @@ class StandbyProgressTracker:
             and now_ms - follower.advanced_ms > self._grace_ms
         )
 
+    def may_catch_up(self, host: str, now_ms: Millis) -> bool:
+        """Return whether `host` is replicating, or may still be connecting to a new primary."""
+        follower = self._by_host.get(host)
+        return now_ms - (follower.advanced_ms if follower else self._since_ms) <= self._grace_ms
+
     def get_highest_publishable_sequence(
         self, local_sequence: int, now_ms: Millis, standbys: Collection[str], *, expected: bool
     ) -> int:

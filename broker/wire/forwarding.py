@@ -56,15 +56,34 @@ class ForwardedReply(RedactedRepr, Reply, frozen=True, tag="forwarded-reply"):
     """The primary's reply to a forwarded request, which may be an error.
 
     `sequence` is the end of the primary's journal, and so includes the request's changes.
-    `is_storable` is true if the reply may be kept on disk for retries.
+    `is_storable` is true if the reply may be kept on disk for retries. `is_unchanged` is true if
+    the request is known to have changed nothing.
     """
 
     envelope: bytes
     sequence: ids.Sequence
     is_storable: bool = False
+    is_unchanged: bool = False
 
 
 class StoreForwardedReply(RedactedRepr, Request, frozen=True, tag="store-forwarded-reply"):
     """Keep the primary's reply on this node too, for retries after the primary has changed."""
 
     envelope: bytes
+
+
+class CheckReplication(Request, frozen=True, tag="check-replication"):
+    """Ask whether a standby has stored what the request with the ID `change_id` changed.
+
+    If this node forwarded that request, `forwarded_sequence` is the `sequence` of the reply.
+    """
+
+    change_id: ids.RequestId
+    forwarded_sequence: ids.Sequence = 0
+
+
+class ReplicationVerdict(Reply, frozen=True, tag="replication-verdict"):
+    """The warning about an unreplicated change, if any, and whether a standby may soon have it."""
+
+    warning: str = ""
+    should_wait: bool = False

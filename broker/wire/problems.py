@@ -47,6 +47,9 @@ PROBLEMS_MAX = 50
 """A longer list is cut, and ends with `status.truncated`."""
 HealthProblems = Annotated[tuple[HealthProblem, ...], Meta(max_length=PROBLEMS_MAX + 1)]
 
+WARNING_HEADER = "X-Certmesh-Warning"
+"""A response header of the admin API: a problem code, a space and the text."""
+
 
 class ProblemCode(StrEnum):
     """The conditions that `certmesh status` or another command warns of, in alphabetical order."""
@@ -121,7 +124,7 @@ class ProblemCode(StrEnum):
     """This node has no intact certificate."""
 
     CHANGE_UNREPLICATED = "change.unreplicated"
-    """No standby has stored a revocation or a new certificate yet, so a failover can lose it."""
+    """No standby has stored an operator's change yet, so a failover can lose it."""
 
     CHECK_AVOIDABLE = "check.avoidable"
     """Clients may reach a protected application on another port, without a certificate."""

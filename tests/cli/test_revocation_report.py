@@ -165,7 +165,7 @@ def test_device_certificate_that_no_standby_has_stored_warns(
     options = ("--use", "client", "-o", str(file), "--json")
     body = certmesh("guest", *command.format(csr=csr).split(), *options).body
     texts = {one["code"]: one["text"] for one in body.get("problems", ())}
-    assert (body["serial"] in texts.get("change.unreplicated", "")) == is_cut_off
+    assert ("change.unreplicated" in texts) == is_cut_off
 
 
 @pytest.mark.parametrize("is_planned", [False, True])

@@ -22,6 +22,7 @@ from broker.runtime.sockets import bind_control_router, bind_event_publisher, bi
 from broker.wire.base import Ack, ErrorReply, Reply, Request
 from broker.wire.codec import convert_error_to_reply, decode_request_envelope, encode
 from broker.wire.dashboard import CheckDashboardSession
+from broker.wire.forwarding import CheckReplication, ReplicationVerdict
 from broker.wire.liveness import (
     Goodbye,
     RegisterWorker,
@@ -189,6 +190,8 @@ class StubBroker:
         except MeshError:
             return
         reply = self._find_earlier_reply(call)
+        if isinstance(call.request, CheckReplication) and CheckReplication not in self.answers:
+            reply = ReplicationVerdict()  # it follows every change, and is kept out of `calls`
         if reply is None:
             self.identities.append(identity)
             self.channels.append(channel)

@@ -17,6 +17,7 @@ from broker.runtime.logs import log
 from broker.runtime.throttle import PerKeyIntervalThrottle
 from workers.console.dashboard_auth import DashboardAuthenticator, check_loopback_address
 from workers.console.listen import start_http_server_on_port
+from workers.console.unreplicated import WarningDispatcher
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.routes import BrokerRequester, Caller, RouteTable
@@ -94,10 +95,10 @@ class DashboardServer:
         self._history_task = asyncio.create_task(site.history.run(broker))
         pages, guard = RouteTable(site.routes()), DashboardAuthenticator(site.sessions, broker)
         common = (broker, identify_caller_by_address, limits, self._log_auth_failure)
-        page_dispatcher = RequestDispatcher(
+        page_dispatcher = WarningDispatcher(
             pages, *common, guard=guard, render_error=site.render_error_page
         )
-        api_dispatcher = RequestDispatcher(api, *common, guard=guard)
+        api_dispatcher = WarningDispatcher(api, *common, guard=guard)
 
         def choose_page_or_api_dispatcher(request: web.BaseRequest) -> RequestDispatcher:
             path = request.rel_url.raw_path

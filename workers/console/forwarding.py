@@ -25,6 +25,7 @@ from broker.wire.reasons import Reason
 from broker.wire.remote_workers import ListRemoteWorkers
 from broker.wire.rollover import GetRollover
 from broker.wire.ssh import ListSSHCertificates
+from workers.console.unreplicated import ChangeWatcher
 from workers.shared.httpserver.routes import BrokerRequester
 from workers.shared.peers.primary_relay import PrimaryRelay
 
@@ -86,6 +87,7 @@ class ForwardingClient:
     def __init__(self, broker: BrokerRequester, paths: Paths) -> None:
         self._broker = broker
         self._paths = paths
+        self.changes = ChangeWatcher(broker)
         self._relay: PrimaryRelay | None = None
 
     @property
@@ -119,11 +121,14 @@ class ForwardingClient:
         deadline_ms, unknown = boottime_ms() + timeout_ms, ""
         while True:
             try:
-                return await self._broker.ask(
+                reply = await self._broker.ask(
                     request, kind, timeout_ms=timeout_ms, request_id=call.request_id
                 )
             except errors.NotPrimaryError as error:
                 refusal = error
+            else:
+                await self.changes.watch(request, wire.CheckReplication(call.request_id))
+                return reply
             try:
                 return await self._forward(call, kind, keep_reply=request_id is not None)
             except _OutcomeUnknownError as failure:
@@ -157,11 +162,15 @@ class ForwardingClient:
             if keep_reply and answer.is_storable:
                 await self._broker.ask(wire.StoreForwardedReply(answer.envelope), Ack)
         try:
-            return protocol.unwrap_reply(reply, kind)
+            result = protocol.unwrap_reply(reply, kind)
         except errors.NotPrimaryError as error:
             raise _NotForwardedError(
                 error.detail, is_transient=True, retry_after_ms=error.retry_after_ms
             ) from None
+        if not answer.is_unchanged:
+            check = wire.CheckReplication(call.request_id, answer.sequence)
+            await self.changes.watch(call.request, check)
+        return result
 
     async def _send(
         self, primary: NodeEndpoint, body: wire.ForwardBody, timeout_ms: int

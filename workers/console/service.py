@@ -33,8 +33,8 @@ from workers.console.routes import BROKER_ROUTES, build_local_node_routes
 from workers.console.service_grants import build_release_route
 from workers.console.sessions import SessionStore
 from workers.console.tokens import TokenHandler
+from workers.console.unreplicated import WarningDispatcher
 from workers.shared.httpserver.connection import Connection
-from workers.shared.httpserver.dispatch import RequestDispatcher
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.idempotency import IdempotentSecretGenerator
 from workers.shared.httpserver.limits import HTTPServerLimits
@@ -80,7 +80,7 @@ class ConsoleService:
         self._reporter: asyncio.Task[None] | None = None
         table = RouteTable(build_admin_api_routes(settings, paths, self._open_dashboard))
         self._api = table
-        local = RequestDispatcher(table, self._broker, identify_unix_socket_caller, limits)
+        local = WarningDispatcher(table, self._broker, identify_unix_socket_caller, limits)
         self.server = HTTPServer(
             "local", local.handle_request, limits, origin_of, meter=broker.meter
         )
@@ -141,7 +141,9 @@ class ConsoleService:
         def load_site() -> "DashboardSite":
             from workers.console.site.service import DashboardSite  # noqa: PLC0415 (lazy import)
 
-            return DashboardSite(sessions, self._settings, self._paths, self._api.routes)
+            return DashboardSite(
+                sessions, self._settings, self._paths, self._api.routes, self._broker.changes
+            )
 
         return DashboardServer(address, self._broker, self._limits, self._api, load_site, name)
 

@@ -8,6 +8,7 @@ Responses are decoded into the broker's reply structs, and error responses are r
 import shlex
 import socket
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar, cast
 from urllib.parse import quote
@@ -21,6 +22,7 @@ from broker.clock import boottime_ms
 from broker.wire import api, reasons
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.operator_names import OPERATOR_HEADER, validate_operator_name
+from broker.wire.problems import WARNING_HEADER
 
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
 OK_STATUSES = range(200, 300)
@@ -54,6 +56,7 @@ class APIClient:
         primary_wait_ms: The longest time a request waits for the mesh to elect a primary.
         supervisor_socket: If supervisord listens here, the client waits briefly for a missing
             console, which restarts when a shared setting arrives.
+        on_warning: Called with the code and the text of a warning in a response header.
 
     Raises:
         MalformedMessageError: `operator` is not a valid name.
@@ -61,6 +64,7 @@ class APIClient:
 
     primary_wait_ms = 0
     supervisor_socket: Path | None = None
+    on_warning: Callable[[str, str], None] | None = None
 
     def __init__(
         self, path: Path, timeout_ms: int, unreachable_error: errors.MeshError, operator: str = ""
@@ -203,6 +207,9 @@ class APIClient:
             raise errors.OversizedMessageError(
                 f"the response to {path} exceeds {RESPONSE_BYTES_MAX} bytes"
             )
+        code, _, text = response.headers.get(WARNING_HEADER.lower(), "").partition(" ")
+        if code and self.on_warning is not None:
+            self.on_warning(code, text)
         return response.status, response.body, response.headers.get("retry-after", "")
 
 

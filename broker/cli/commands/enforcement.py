@@ -77,22 +77,6 @@ def _poll_reach(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.Reach
     return seen[-1] if seen else None
 
 
-def warn_unless_replicated(ctx: CLIContext, what: str, remedy: str) -> bool:
-    """Warn if the mesh has standbys but none has stored the last change, and return whether so.
-
-    One is enough, because a standby that lags behind it does not take over.
-    """
-    reach = _poll_reach(ctx, "key_holders", NODES_WAIT_MS)
-    if reach is None or reach.enforced_by > 1 or not (hosts := reach.lacking + reach.away):
-        return False
-    ctx.screen.report(
-        ProblemCode.CHANGE_UNREPLICATED,
-        f"no standby has stored {what} yet; if the primary fails before "
-        f"{' or '.join(hosts)} has caught up, {remedy}",
-    )
-    return True
-
-
 def note_machines_without_node(ctx: CLIContext, krl: str) -> None:
     command = ctx.format_command(f"ssh export {krl} -o FILE")
     ctx.screen.print_note(f"give machines without a node the new list: {command}")
@@ -197,7 +181,7 @@ class Report:
             except MeshError:
                 if not self._ctx.json:
                     self._ctx.screen.print_note(f"not known: what other access {name} has")
-        if warn_unless_replicated(self._ctx, "this revocation", "repeat it on the new primary"):
+        if self._ctx.screen.has_problem(ProblemCode.CHANGE_UNREPLICATED):
             # Members return the revocations that they have seen, so give them time to fetch it.
             _poll_reach(self._ctx, "nodes", self._get_wait_ms("proxies"))
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}

@@ -141,6 +141,13 @@ class Screen:
         else:
             self.warn(code, text, subject)
 
+    def has_problem(self, code: str) -> bool:
+        return any(problem["code"] == code for problem in self.problems)
+
+    def report_once(self, code: str, text: str) -> None:
+        if not self.has_problem(code):
+            self.report(code, text)
+
     def report_all(self, problems: "Iterable[Problem]") -> None:
         for problem in problems:
             self.report(problem.code, problem.text, problem.subject)

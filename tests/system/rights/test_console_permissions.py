@@ -6,6 +6,7 @@ import os
 import re
 import ssl
 from collections.abc import Callable, Iterator
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import msgspec
@@ -231,6 +232,7 @@ def test_dashboard_permissions_match_table(console_callers: ConsoleCallers) -> N
         console_callers.node.settings,
         console_callers.node.paths,
         apis_by_file_name()["openapi.json"][1],
+        Mock(),
     )
     routes = {format_route_label(route): route for route in site.routes()}
     assert diff_routes_against_table(table, routes) == ([], [])

@@ -475,3 +475,31 @@ def test_forwardable_request_is_encoded_the_same_after_decoding(kind: type[Reque
     decoded = codec.decode_request_envelope([codec.VERSION_FRAME, envelope])
     assert decoded.request == make_sample_message(kind)
     assert codec.encode_forwarded(decoded) == envelope
+
+
+def test_forwarded_change_has_a_warning_until_the_standby_stores_it(mesh: InProcessMesh) -> None:
+    console = Console(mesh, "birch")
+    console.relay.after = lambda: mesh.partition("atlas", "birch")
+    console.ask(INVITE, InviteView)
+    assert asyncio.run(console._client.changes.recheck())
+    mesh.cuts.clear()
+    mesh.run(3_000)
+    assert not asyncio.run(console._client.changes.recheck())
+
+
+@pytest.mark.parametrize("is_announced", [False, True])
+def test_primary_does_not_wait_for_a_standby_that_is_off(
+    mesh: InProcessMesh, *, is_announced: bool
+) -> None:
+    atlas, check = mesh["atlas"], wire.CheckReplication(KEY)
+    mesh["birch"].down = True
+    asyncio.run(InProcessRequester(atlas.broker).ask(INVITE, InviteView, request_id=KEY))
+    assert atlas.ask(Service.CONSOLE, check, wire.ReplicationVerdict).should_wait
+    if is_announced:
+        mesh["birch"].down = False
+        mesh["birch"].ask(Service.WATCHDOG, StepDown("pool stop", closing=True), StepDownAnswer)
+        mesh.probe(mesh["birch"])
+    else:
+        mesh.run(atlas.broker.settings.failover.grace.ms + 1_000)
+    verdict = atlas.ask(Service.CONSOLE, check, wire.ReplicationVerdict)
+    assert (bool(verdict.warning), verdict.should_wait) == (True, False)

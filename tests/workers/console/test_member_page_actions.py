@@ -9,6 +9,7 @@ import pytest
 
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.facts import StandbyReady, StandbyRemoved
+from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.ssh import SignSSHUserKey, SSHUserCertificate
@@ -93,3 +94,14 @@ def test_former_standbys_page_offers_to_report_a_theft(site: PermanentDashboard)
         assert "ca slot add passphrase" not in fetch(site, alice, "GET /")[1]
         assert fetch(site, alice, "POST /members/birch/revoke", form)[0] == 303
     assert "ca slot add passphrase" in fetch(site, alice, "GET /")[1]
+
+
+def test_pages_warn_of_a_change_that_no_standby_has_stored(site: PermanentDashboard) -> None:
+    alice, warning = site.grant("alice", "admin"), "has stored the change"
+    assert warning not in fetch(site, alice, "POST /invites", "host=cedar")[1]
+    ready = StandbyReady(site.broker.ledger.member_by_host("birch").member_id, "birch")
+    site.broker.dispatch_request_batch([], lambda batch: batch.append(ready, "ann"))
+    site.broker.ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
+    assert warning not in fetch(site, alice, "GET /invites")[1]
+    assert warning in fetch(site, alice, "POST /invites", "host=dune")[1]
+    assert warning in fetch(site, alice, "GET /invites")[1]

@@ -41,6 +41,7 @@ from workers.console.site.process_history import ProcessLivenessHistory
 from workers.console.site.settings import INVITES, SETTINGS, build_create_invite_route
 from workers.console.site.ssh import SSH
 from workers.console.site.trust import build_root_cert_download_routes, build_trust_page_spec
+from workers.console.unreplicated import ChangeWatcher
 from workers.shared.httpserver.connection import make_response_with_default_headers
 from workers.shared.httpserver.problem import HTTPError, to_http_error
 from workers.shared.httpserver.routes import (
@@ -73,14 +74,21 @@ class DashboardSite:
         settings: The node's settings.
         paths: The node's paths, for its settings and logs.
         api: The API routes that the forms reuse.
+        changes: Knows of a change that no standby has stored.
     """
 
     def __init__(
-        self, sessions: SessionStore, settings: Settings, paths: Paths, api: Sequence[Route]
+        self,
+        sessions: SessionStore,
+        settings: Settings,
+        paths: Paths,
+        api: Sequence[Route],
+        changes: ChangeWatcher,
     ) -> None:
         self.sessions = sessions
         self._tick_ms = settings.failover.tick.ms
         self._api = api
+        self._changes = changes
         self._shell = detect_shell(paths.home, os.geteuid())
         self._renderer = render.TemplateRenderer()
         self._audit = AuditPageHandler()
@@ -175,8 +183,10 @@ class DashboardSite:
                 return self._renderer.render(
                     spec.retry.template, content, to_http_error(error).status
                 )
+            warning = await self._changes.recheck()
             return self._renderer.render(
-                spec.template, {**shared, **content, "query": request.query}
+                spec.template,
+                {**shared, **content, "query": request.query, "unreplicated": warning},
             )
 
         route = _build_html_route("GET", spec.path, serve, spec.scope, spec)
@@ -208,6 +218,7 @@ class DashboardSite:
             "has_unready_standby": bool(list_unready_standbys(status.standbys)),
             "now": status.now,
             "error": None,
+            "unreplicated": "",
         }
 
     async def _log_in(self, request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:

@@ -7,6 +7,7 @@ from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.enrollment import InviteListView, ListInvites
 from broker.wire.policy import SCAN_TIMEOUT_MS, GetPolicy, PolicyView
 from broker.wire.tokens import ListTokens, TokensView
+from workers.console import unreplicated
 from workers.console.site.forms import decode_form
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
 from workers.console.site.render import TemplateRenderer
@@ -62,7 +63,8 @@ def build_create_invite_route(create: routes.Serve, renderer: TemplateRenderer) 
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
         created = msgspec.json.decode((await create(request, broker)).body, type=InviteCreated)
-        return renderer.render("invite.html", {"created": created}, CREATED)
+        content = {"created": created, "unreplicated": unreplicated.get_warning()}
+        return renderer.render("invite.html", content, CREATED)
 
     return routes.Route(
         method="POST",

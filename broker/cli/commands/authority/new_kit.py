@@ -5,7 +5,6 @@ import sys
 import click
 import msgspec
 
-from broker.cli.commands import enforcement
 from broker.cli.commands.authority import root_key
 from broker.cli.commands.node import recovery_kit
 from broker.cli.context import CLIContext
@@ -91,4 +90,3 @@ def _print_result(ctx: CLIContext, kit: NewKitReply, path: str) -> None:
         first = "once the kit opens the root key, " if kit.root_key_note else ""
         ctx.screen.print_note(first + root_key.BACKUP_NOTE)
         ctx.screen.print_note(LEAK_NOTE)
-    enforcement.warn_unless_replicated(ctx, "the new kit", "replace the kit again")

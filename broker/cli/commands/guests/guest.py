@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
 from broker.cli.api import service_grants
-from broker.cli.commands import enforcement
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     below_option,
@@ -136,7 +135,6 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
     files = certificate_formats.build_output_files(form, issued, None)
     write_certificate_output_files(paths, files)
-    _warn_unless_replicated(ctx, issued.serial)
     if ctx.json:
         _print_issued_certificate_json(ctx, "guest-sign", result, [str(path) for path in paths])
     else:
@@ -238,7 +236,6 @@ def make(  # noqa: PLR0913 (one parameter per option)
         if form == "p12"
         else certificate_formats.build_output_files(form, issued, key),
     )
-    _warn_unless_replicated(ctx, issued.serial)
     if not password.isascii():
         java = Problem(ProblemCode.GUEST_PASSWORD_NOT_ASCII, JAVA_PASSWORD_WARNING)
         problems = (*list_received(result.problems, result.warnings), java)
@@ -257,11 +254,6 @@ def make(  # noqa: PLR0913 (one parameter per option)
             "this is the only copy of the private key; delete the file after importing it"
         )
     return add_or_suggest_probes(ctx, label, probes, result.guest.names, result.guest.served)
-
-
-def _warn_unless_replicated(ctx: CLIContext, serial: str) -> None:
-    remedy = f"you can put it on the CRL only by its serial, so keep that: {serial}"
-    enforcement.warn_unless_replicated(ctx, "this certificate", remedy)
 
 
 def _print_issued_certificate_json(
