@@ -18,6 +18,7 @@ ONE_SHOT_COMMANDS = {
     "archive": "archive:run_archive_journal_command",
     "backup": "backup:run_backup_command",
     "destroy": "destroy:run_destroy_mesh_command",
+    "list-copies": "list_copies:run_list_copies_command",
     "migrate": "migrate:run_migrate_ledger_command",
     "request-cross": "cross_sign:run_cross_signing_csr_command",
     "seal-root-key": "root_key:run_seal_root_key_command",

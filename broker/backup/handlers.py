@@ -5,7 +5,7 @@ from pathlib import Path
 from broker import errors
 from broker.authority import recovery_kit
 from broker.authority.trust import verify_trust_bundle_from_peer
-from broker.backup import schedule
+from broker.backup import listing, schedule
 from broker.backup.state import BackupState
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
@@ -89,7 +89,7 @@ def list_backups(
 
     if caller.request_id not in core.waiting:
         core.background.run_in_dedicated_thread(
-            lambda: schedule.describe_backups(directory, *mesh_identity), on_done
+            lambda: listing.list_all(directory, backups.paths.kept_backups, *mesh_identity), on_done
         )
     core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
     return DEFERRED

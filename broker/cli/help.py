@@ -19,7 +19,7 @@ ADVANCED: Mapping[str, str] = {
     "--qr --root-password-file --request --critical-constraints --crl-url "
     "--listen --enroll-port --mesh-port --setting",
     "join": "--totp-file --again --listen --enroll-port --mesh-port --setting",
-    "backup restore": "--unsigned --node-name --listen --enroll-port --mesh-port --setting",
+    "backup restore": "--unsigned --pin --node-name --listen --enroll-port --mesh-port --setting",
     "ca": "slot root-key share-root-key request install rollover destroy",
     "cert": "needs-renewal",
     "config": "path init schema",
@@ -98,6 +98,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "approval approve": ("approval approve web",),
     "standby nominate": ("standby nominate nas --wait 1m",),
     "standby promote": ("standby promote --dry-run",),
+    "backup copies": ("backup copies", "backup copies auto", "backup copies nas pi"),
     "backup create": ("backup create",),
     "backup restore": ("backup restore BACKUP_FILE --kit-file recovery-kit.txt",),
     "ca export": ("ca export -o root.pem", "ca export -o root.mobileconfig"),

@@ -24,6 +24,10 @@ _REVOKED_PAGE = _PAGE.replace("IS NULL", "IS NOT NULL")
 _OWNED = (
     f"{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND g.revoked_at IS NULL ORDER BY g.label"
 )
+_REVOKED_WITH_OWNER = f"""{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND EXISTS (
+    SELECT 1 FROM revocations r
+    WHERE r.member_id = g.owner AND r.revoked_at = g.revoked_at AND r.reason = g.reason)
+    ORDER BY g.label"""  # noqa: S608 (constant text)
 _BY_LIFETIME = (
     f"{_SELECT_GUEST} WHERE g.owner <> '' AND g.revoked_at IS NULL AND g.lifetime_s = ? LIMIT ?"
 )
@@ -88,6 +92,9 @@ class GuestQueries(Store):
     def list_guests_owned_by_member(self, member_id: str) -> list[GuestRow]:
         """Return the active guests that a member owns."""
         return [_to_guest_row(row) for row in self._fetch_all(_OWNED, (member_id,))]
+
+    def list_guests_revoked_with_member(self, member_id: str) -> list[GuestRow]:
+        return [_to_guest_row(row) for row in self._fetch_all(_REVOKED_WITH_OWNER, (member_id,))]
 
     def find_service(self, member_id: str, name: str) -> GuestRow | None:
         """Return a member's active service, by its name on that host or by its label."""

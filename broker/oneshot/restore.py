@@ -50,7 +50,7 @@ from broker.ledger.rows import MeshRow
 from broker.ledger.sqlite.file import assign_new_incarnation_id
 from broker.node.deployments import load_saved_reports
 from broker.node.membership import read_membership, write_membership
-from broker.oneshot import backup_contents
+from broker.oneshot import backup_contents, backup_origin, restore_steps
 from broker.oneshot.create import move_aside_interrupted_setup_files
 from broker.oneshot.json_command import run_json_command
 from broker.pki import backup_format, seal_format
@@ -64,7 +64,7 @@ from broker.runtime.paths import Paths
 from broker.settings.loading import names_database
 from broker.settings.sections import Settings
 from broker.text import EncodingError, decode_text
-from broker.wire.backup import RestoreParams, RestoreResult
+from broker.wire.backup import BackupOrigin, RestoreParams, RestoreResult
 from broker.wire.base import RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.node import Membership
@@ -106,6 +106,8 @@ class ExtractedBackup(RedactedRepr, msgspec.Struct, frozen=True):
     members: int
     has_root_key: bool
     services: tuple[ServiceSteps, ...]
+    steps: tuple[str, ...]
+    origin: BackupOrigin
 
 
 def restore_backup(
@@ -134,7 +136,7 @@ def restore_backup(
     try:
         with _create_private_work_directory(paths) as workdir:
             extract_backup(file, header, key, workdir)
-            backup = _verify_extracted_files(workdir, header, secret)
+            backup = _verify_extracted_files(workdir, header, secret, params)
             if not params.verify_only:
                 _install_restored_files(settings, paths, backup, params, secret)
             return _build_result_from_backup(backup, signed, params)
@@ -172,16 +174,16 @@ def _read_verified_header(
 
 
 def _verify_extracted_files(
-    workdir: Path, header: backup_format.BackupHeader, secret: bytes
+    workdir: Path, header: backup_format.BackupHeader, secret: bytes, params: RestoreParams
 ) -> ExtractedBackup:
     """Check the extracted files against each other, the recovery kit and the root fingerprint."""
     membership, vault = backup_contents.verify_files(workdir, header)
-    # Unlocking the keys with the kit proves which mesh the backup is from, even if it is unsigned.
     opened = unlock_ca_keys_with_recovery_secret(vault.sealed, secret)
     Issuer.open(root=vault.root, issuing=vault.issuing, issuing_key=opened.issuing_key)
     try:
         with closing(Ledger.open(workdir / LEDGER, node=header.host)) as ledger:
             mesh = backup_contents.verify_ledger(ledger, header, membership)
+            origin = backup_origin.verify(ledger, vault, opened.slot_id, params)
             rows, members = ledger.head.sequence, ledger.member_count()
             has_root_key = bool(
                 vault.sealed.root_key_copies or ledger.get_shared_root_key(mesh.pin)
@@ -200,6 +202,8 @@ def _verify_extracted_files(
                 members,
                 has_root_key,
                 tuple(services),
+                tuple(restore_steps.iter_steps(ledger, own, vault.sealed)),
+                origin,
             )
     except errors.LedgerDamagedError as error:
         raise errors.BackupRejectedError(
@@ -309,6 +313,8 @@ def _build_result_from_backup(
         settings=_read_settings_file(backup),
         has_root_key=backup.has_root_key,
         services=backup.services,
+        steps=backup.steps,
+        origin=backup.origin,
     )
 
 

@@ -33,6 +33,7 @@ _LOOKALIKES = str.maketrans({"0": "O", "1": "I", "8": "B"})
 """These digits are not in the base32 alphabet, so they can be corrected unambiguously."""
 _GROUPS = re.compile(r"(?=\b((?:[A-Z2-7]{4}\b[\s-]*){14}))")
 """Matches every run of fourteen groups, including overlapping ones."""
+_PIN = re.compile(r"sha256\s+((?:[0-9a-f]\s*){64})")
 
 
 def format_recovery_secret(secret: bytes) -> str:
@@ -76,6 +77,12 @@ def parse_recovery_secret(text: str) -> bytes:
         "the recovery kit contains a typo: its checksum does not match",
         hint="compare it with the printed kit, group by group; nothing was changed",
     )
+
+
+def find_pin(text: str) -> str:
+    """Return the CA fingerprint on a printed kit, or "" if the text has none."""
+    match = _PIN.search(normalize_whitespace(text[:TEXT_LENGTH_MAX]).replace(">", " ").lower())
+    return "".join(match[1].split()) if match else ""
 
 
 def derive_recovery_private_key(secret: bytes) -> X25519PrivateKey:

@@ -39,7 +39,7 @@ from broker.policy.names import make_tls_server_name
 from broker.policy.rules import validate_endpoint
 from broker.renewal import local_retry
 from broker.renewal.deployment_reports import record_deployment_report
-from broker.roster import lifecycle, revocation_checks, sessions
+from broker.roster import lifecycle, replacement, revocation_checks, sessions
 from broker.roster.state import RosterState
 from broker.settings import advertised_addresses
 from broker.units import Millis, UnixSeconds
@@ -528,6 +528,8 @@ def prune_departed_members(roster: RosterState, batch: Batch, now: UnixSeconds) 
         for candidate in checked
         if (at := _get_member_revocation_time(roster, candidate)) is not None
     }
+    for member_id in departed:
+        replacement.save_steps(node, batch, member_id)
     expired = [candidate for candidate, at in departed.items() if now - at > DEPARTED_RETENTION_S]
     if any(node.presence.get(member_id) for member_id in expired):
         batch.run_unreplicated_ledger_write(lambda ledger: ledger.delete_last_heartbeats(expired))

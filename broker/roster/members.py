@@ -192,6 +192,7 @@ def get_member(
         invite_pattern=invite.pattern if invite else "",
         ca_key=theft_reviews.get_custody(roster.ledger, member),
         replacement=replacement.list_steps(roster.node, member),
+        predecessor=replacement.list_predecessor_steps(roster.ledger, member, caller.now),
         certificates=tuple(
             wire.MemberCertificateEntry(
                 serial=row.serial,

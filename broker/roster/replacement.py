@@ -1,14 +1,17 @@
 """List what a host has, as the commands that give it to a machine that takes its place.
 
-Rejoining revokes the old identity with its services, so the list is shown before that. Names come
-from the journal. The other options come from the host's last reports, and are only ever quoted
-values of options that this module chooses.
+Names come from the journal. The other options come from the host's last reports, and are only ever
+quoted values of options that this module chooses. A revoked host's reports are deleted, so each key
+holder saves its list first.
 """
 
 import shlex
 from collections.abc import Iterable, Iterator
 
+import msgspec
+
 from broker.authority import shared_names
+from broker.core.batch import Batch
 from broker.display.duration import format_duration_exact
 from broker.errors import NameNotAllowedError
 from broker.ledger.ledger import Ledger
@@ -27,15 +30,47 @@ from broker.wire.replacement import ReplacementStep, ServiceSteps
 
 COMMANDS_LENGTH_MAX = 262_144
 """Keeps the reply within a message, however many services and names a host has."""
+LOCAL_PREFIX = "replacement."
+PREDECESSOR_SHOWN_S = 30 * 86_400
+
+
+class _SavedSteps(msgspec.Struct, frozen=True):
+    member_id: str = ""
+    steps: tuple[ReplacementStep, ...] = ()
+
+
+def save_steps(node: NodeState, batch: Batch, member_id: str) -> None:
+    """Keep a revoked host's list under its name. Call this before deleting its reports."""
+    member = node.ledger.member(member_id) if node.deployments.get(member_id) else None
+    if member is not None and (steps := list_steps(node, member)):
+        saved = msgspec.msgpack.encode(_SavedSteps(member_id, steps))
+        batch.set_node_local_value(LOCAL_PREFIX + member.host, saved)
+
+
+def list_predecessor_steps(
+    ledger: Ledger, member: MemberRow, now: int
+) -> tuple[ReplacementStep, ...]:
+    """Return the list of the machine whose name this host has recently taken."""
+    saved = _load_steps(ledger, member.host)
+    is_recent = now - member.joined_at < PREDECESSOR_SHOWN_S
+    return saved.steps if is_recent and saved.member_id != member.member_id else ()
+
+
+def _load_steps(ledger: Ledger, host: str) -> _SavedSteps:
+    raw = ledger.get_local_value(LOCAL_PREFIX + host)
+    return msgspec.msgpack.decode(raw, type=_SavedSteps) if raw else _SavedSteps()
 
 
 def list_steps(node: NodeState, member: MemberRow) -> tuple[ReplacementStep, ...]:
     """Return the steps in the order in which to run them, once the new machine has joined."""
-    if member.state != "active":
-        return ()
+    saved = _load_steps(node.ledger, member.host)
+    if member.state != "active" and saved.member_id == member.member_id:
+        return saved.steps
+    mesh = node.get_mesh_row()
+    assert mesh is not None
     steps: list[ReplacementStep] = []
     length = 0
-    for step in _iter_steps(node, node.require_key_holder_role(), member):
+    for step in _iter_steps(node, mesh, member):
         length += len(step.command) + len(step.note)
         if length > COMMANDS_LENGTH_MAX:
             return (*steps, _on_key_holder("device", "list", note="shows the remaining services"))
@@ -79,7 +114,11 @@ def iter_services(
 ) -> Iterator[ServiceSteps]:
     row = deployments.get(member.member_id)
     reports = {report.label: report for report in row.reports} if row else {}
-    for guest in ledger.list_guests_owned_by_member(member.member_id):
+    if member.state == "active":
+        guests = ledger.list_guests_owned_by_member(member.member_id)
+    else:
+        guests = ledger.list_guests_revoked_with_member(member.member_id)
+    for guest in guests:
         deploy = _build_deployment(guest.service, reports.get(guest.service))
         yield ServiceSteps(guest.service, _build_grant(ledger, mesh, member, guest), deploy)
 
@@ -127,7 +166,8 @@ def _build_grant(
     if service_lifetimes.get_lifetime_s(ledger, guest) != mesh.policy.leaf_lifetime_s:
         words += ("--lifetime", format_duration_exact(guest.lifetime_s * 1000))
     if any(
-        name in member.sans or len(ledger.list_guests_granted_name(name)) > 1
+        name in member.sans
+        or any(one.label != guest.label for one in ledger.list_guests_granted_name(name))
         for name in guest.names
     ):
         words.append("--share")

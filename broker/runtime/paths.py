@@ -47,6 +47,11 @@ class Paths(msgspec.Struct, frozen=True, dict=True):
         return self.data / "ledger.db"
 
     @cached_property
+    def kept_backups(self) -> Path:
+        """The copies of the CA's backup that this member keeps."""
+        return self.data / "kept-backups"
+
+    @cached_property
     def archive(self) -> Path:
         """The archive file for old journal entries."""
         return self.ledger.with_suffix(".archive")

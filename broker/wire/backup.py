@@ -1,10 +1,13 @@
 """Messages about backups, which are encrypted files that only the recovery kit can open."""
 
+from typing import Literal
+
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
 from broker.wire.replacement import ServiceSteps
 
+BackupOrigin = Literal["secret", "fingerprint", "unknown"]
 FILE_MAGIC = b"certmesh backup\x00"
 """The first and last bytes of a backup file."""
 CREATE_TIMEOUT_MS = 600_000
@@ -37,7 +40,7 @@ def describe_rollover_effect(pin: Hex, next_pin: Hex, current_pin: Hex) -> Text:
 class BackupListEntry(Body, frozen=True):
     """One backup file. `problem` says why it cannot be restored, and is empty if it can.
 
-    `kit_id` names the recovery kit that opens it.
+    `kit_id` names the recovery kit that opens it. `is_copy` marks one that a member keeps.
     """
 
     name: Text
@@ -49,6 +52,7 @@ class BackupListEntry(Body, frozen=True):
     digest: Hex
     problem: Text = ""
     kit_id: Text = ""
+    is_copy: bool = False
 
 
 @endpoint(
@@ -78,7 +82,7 @@ class BackupView(Reply, frozen=True, tag="backup-view"):
 
 @endpoint(
     "GET /v1/backups",
-    "List the backups in the configured directory, newest first.",
+    "List this host's backups and kept copies, newest first.",
     scope="uid",
     timeout_ms=LIST_TIMEOUT_MS,
 )
@@ -106,13 +110,14 @@ class RestoreParams(RedactedRepr, Body, frozen=True):
     `kit` is the recovery secret or the full text of the recovery kit. `verify_only` checks the
     backup without changing anything; `kit` may then be empty, which limits the checks.
     `new_passphrase` is added as an unlock method. `unsigned` accepts a backup made while the CA was
-    locked.
+    locked. `pin` is a CA fingerprint to accept besides the one on the kit.
     """
 
     kit: str
     verify_only: bool = False
     new_passphrase: str = ""
     unsigned: bool = False
+    pin: Hex = ""
 
 
 class RestoreResult(Body, frozen=True):
@@ -121,7 +126,8 @@ class RestoreResult(Body, frozen=True):
     `opened` is false if no kit was given, in which case `rows` and `members` are unknown. `unlocks`
     is true if the CA will unlock automatically. `settings` is the backed-up node's settings file.
     `next_pin` is the pin of the next CA if a rollover was in progress. `has_root_key` is null
-    unless the backup was opened. `services` are the host's own, which a restore revokes.
+    unless the backup was opened. `services` are the host's own, which a restore revokes. `steps`
+    says what else to set up again. `origin` is what proves that the CA is the kit owner's.
     """
 
     mesh_id: Hex
@@ -142,6 +148,8 @@ class RestoreResult(Body, frozen=True):
     has_root_key: bool | None = None
     services: tuple[ServiceSteps, ...] = ()
     kit_id: Text = ""
+    steps: tuple[str, ...] = ()
+    origin: BackupOrigin = "unknown"
 
 
 class DestroyParams(Body, frozen=True):

@@ -77,6 +77,8 @@ class ProblemCode(StrEnum):
     """The last scheduled backup failed."""
     BACKUP_FOREIGN_ADDRESS = "backup.foreign_address"
     """The backup has a listen address that this machine does not have."""
+    BACKUP_ORIGIN_UNKNOWN = "backup.origin_unknown"
+    """Only a fingerprint can prove whose CA this backup holds, and none was given."""
     BACKUP_LACKS_ACTIVE_CA = "backup.lacks_active_ca"
     """No backup of this node contains the active CA."""
     BACKUP_OVERDUE = "backup.overdue"

@@ -77,6 +77,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     """One member with its certificates, newest first, and the reusable invite that enrolled it.
 
     `replacement` has the commands that give its services to a machine that rejoins in its place.
+    `predecessor` keeps that list for 30 days after the rejoin.
     `ca_key` is as in `RevocationAnswer`.
     """
 
@@ -86,6 +87,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     invite_pattern: ids.Text = ""
     replacement: tuple[ReplacementStep, ...] = ()
     ca_key: ids.CAKeyCustody = "none"
+    predecessor: tuple[ReplacementStep, ...] = ()
 
 
 @endpoint(

@@ -107,3 +107,28 @@ def test_command_that_probes_the_old_machines_address_says_so(make_mesh, certmes
     assert notes.keys() == probes.keys()
     assert {label for label, note in notes.items() if "--probe" in note} == {"lan", "six"}
     assert all("COMMAND" in note for note in notes.values())
+
+
+def test_list_outlives_revocation_and_rejoining(make_mesh, certmesh, home):
+    def run(line: str):
+        done = certmesh("--home", str(home / "atlas"), "--yes", *line.split())
+        assert done.status == Exit.OK, done
+        return done
+
+    mesh = make_mesh("cedar")
+    with running_console(mesh["atlas"].broker):
+        for label in ("web", "retired"):
+            run(f"cert grant {label} --to cedar --name {label}.home.arpa")
+        run("device revoke retired --reason unused")
+        report = DeploymentReport("web", "installed", place=PLACE, setup=WEB.setup)
+        mesh["cedar"].deployments = (report,)
+        mesh["cedar"].report_own_certificate()
+        mesh.run(20_000)
+        before = run("host show cedar --json").body["replacement"]
+        run("host revoke cedar")
+        mesh.run(20_000)
+        assert run("host show cedar --json").body["replacement"] == before
+        assert PLACE in run("invite create cedar --rejoin").err
+        mesh.join("cedar", 9, rejoin=True)
+        assert run("host show cedar --json").body["predecessor"] == before
+        assert PLACE in run("host show cedar").out

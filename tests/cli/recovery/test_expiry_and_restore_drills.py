@@ -66,6 +66,7 @@ def test_restore_drill_restores_newest_backup_when_given_recovery_kit(
     status, steps = run_drill(certmesh, "restore", "--kit-file", str(kit))
     assert status == Exit.OK
     assert steps.pop("joined since")["state"] == "skip"  # the node is not running
+    assert steps.pop("elsewhere")["state"] == "skip"
     assert {step["state"] for step in steps.values()} == {"ok"}
     assert "hash chain verified" in steps["journal"]["detail"]
 

@@ -1,5 +1,6 @@
 """Run the commands of the manual's recovery procedures on real nodes."""
 
+import json
 import os
 import re
 import shutil
@@ -8,6 +9,7 @@ import subprocess
 import sys
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from tests.support import node_logs
 from tests.support.documented_commands import (
@@ -143,6 +145,21 @@ class RunbookRunner:
             lambda: self.run_command_unchecked(machine, "certmesh", "status").returncode == 0,
             within_s=60,
         )
+
+    def ask(self, machine: str, line: str) -> Any:
+        """Return a certmesh command's JSON output, whatever its exit status."""
+        done = self.run_command_unchecked(machine, "certmesh", *line.split(), "--json")
+        return json.loads(done.stdout)
+
+    def wait_for_copy(self, primary: str) -> None:
+        """Wait until every keeper has a backup with the latest changes."""
+
+        def check() -> bool:
+            copies = self.ask(primary, "backup copies")["copies"]
+            assert {holder["is_current"] for holder in copies["holders"]} == {True}, copies
+            return True
+
+        eventually(check, within_s=90)
 
     def create_mesh(self, *members: str, by: str = "") -> None:
         """Create a mesh on atlas and enroll `members`. `by` is an optional passphrase file."""

@@ -36,7 +36,8 @@ def runbook_runner() -> Iterator[RunbookRunner]:
 def test_runbook_steps_for_backup_verification_and_restore_drill_succeed(
     runbook_runner: RunbookRunner,
 ) -> None:
-    runbook_runner.create_mesh()
+    runbook_runner.create_mesh("birch")
+    runbook_runner.wait_for_copy("atlas")
     runbook_runner.run_scenario("before")
     assert not (runbook_runner.home("new") / "membership.json").exists()
 
@@ -136,6 +137,7 @@ def test_every_console_code_block_in_the_runbook_is_part_of_a_tested_scenario() 
     names = set(re.findall(r"<!-- run: ([\w-]+) -->", text))
     assert names == {
         "before",
+        "find-copy",
         "no-standby",
         "with-standby",
         "passphrase",

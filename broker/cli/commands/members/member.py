@@ -128,9 +128,8 @@ def show(ctx: CLIContext, *, host: str) -> None:
             for certificate in view.certificates
         ],
     )
-    if view.member.offline:
-        for line in replacement.format_steps(view.member.host, view.replacement):
-            ctx.screen.verbatim.line(line)
+    for line in replacement.describe_host(view):
+        ctx.screen.verbatim.line(line)
 
 
 @member.command()

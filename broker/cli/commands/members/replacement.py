@@ -6,7 +6,7 @@ from broker.cli.context import CLIContext
 from broker.errors import ForbiddenError, MeshError, NotFoundError
 from broker.wire.console_api import CreateInviteBody
 from broker.wire.replacement import ReplacementStep, format_step
-from broker.wire.roster import GetMember
+from broker.wire.roster import GetMember, MemberView
 
 HEADINGS = {"key-holder": "on a key holder:", "host": "on the new machine:"}
 
@@ -15,7 +15,7 @@ def note_what_rejoining_ends(ctx: CLIContext, invite: CreateInviteBody) -> None:
     if not invite.rejoin or invite.uses:
         return
     try:
-        steps = ctx.create_api_client().call(GetMember(invite.host)).replacement
+        view = ctx.create_api_client().call(GetMember(invite.host))
     except (
         NotFoundError,
         ForbiddenError,
@@ -27,14 +27,28 @@ def note_what_rejoining_ends(ctx: CLIContext, invite: CreateInviteBody) -> None:
             f"cannot list the services that rejoining ends ({error.detail}); first run: {show}"
         )
         return
-    for line in format_steps(invite.host, steps):
+    for line in _format_replacement(view):
         ctx.screen.verbatim.print_note(line)
 
 
-def format_steps(host: str, steps: Sequence[ReplacementStep]) -> Iterator[str]:
+def describe_host(view: MemberView) -> Iterator[str]:
+    """Yield the lists that `host show` prints."""
+    title = f"the previous {view.member.host} had these; to bring back any that are missing, run"
+    yield from _format_steps(title, view.predecessor)
+    if view.member.offline or view.member.state == "revoked":
+        yield from _format_replacement(view)
+
+
+def _format_replacement(view: MemberView) -> Iterator[str]:
+    cause = "revocation ended" if view.member.state == "revoked" else "rejoining ends"
+    title = f"{cause} the services of {view.member.host}; to bring them back after the join, run"
+    return _format_steps(title, view.replacement)
+
+
+def _format_steps(title: str, steps: Sequence[ReplacementStep]) -> Iterator[str]:
     if steps:
         yield ""
-        yield f"rejoining ends the services of {host}; to bring them back after the join, run"
+        yield title
     for place, heading in HEADINGS.items():
         if chosen := [step for step in steps if step.place == place]:
             yield heading

@@ -7,7 +7,7 @@ from urllib.parse import quote
 from broker.cli.commands.monitoring import status_details
 from broker.cli.context import CLIContext
 from broker.cli.terminal.output import Screen
-from broker.display import health, services, survival, vocabulary
+from broker.display import backup_copies, health, services, survival, vocabulary
 from broker.display.duration import format_duration, format_time_left
 from broker.display.formatting import format_expiry
 from broker.display.rejoin_hint import describe_rejection
@@ -201,6 +201,8 @@ def _print_survival(screen: Screen, view: StatusView) -> None:
     screen.print_wrapped("", outlook.text)
     if outlook.hint:
         screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.hint)
+    if copies := backup_copies.describe(view.backup_copies, view.now):
+        screen.print_wrapped("", copies)
     if until is not None and until > view.now and not view.node.put_out:
         whose = "this host's " if view.node.role == "member" else ""
         when = f"{format_expiry(until, view.now)} ({format_duration(until - view.now)})"

@@ -47,15 +47,17 @@ secret
 
 What it is
     With this page and a backup file, you can restore the CA on a new machine, even without the
-    passphrase. Anyone who has this page and the disk of a CA host can do the same. Store it in a
-    safe place, separately from the backups. `certmesh ca show` says whether the secret also opens
-    the root key, for `certmesh ca renew` and `certmesh ca reissue`.
+    passphrase. Anyone who has this page and the disk of a CA host, or of a host that keeps a copy
+    of the backup, can do the same. Store it in a safe place, away from those hosts and the backups.
+    `certmesh ca show` says whether the secret also opens the root key, for `certmesh ca renew` and
+    `certmesh ca reissue`.
 
     If you lose the passphrase:  certmesh ca slot add passphrase --kit
     To replace this kit:         certmesh ca slot add recovery
 
 How to use it
     1. Install certmesh on the new machine. Copy a backup file (*.cmbackup) there.
+       To find one, run `certmesh backup list` on the hosts that are left.
     2. certmesh backup verify FILE --kit-file -        checks the backup without restoring it
     3. certmesh backup restore FILE --kit-file -       enter the secret, or replace - with a file
     4. certmesh up                                     the CA polls the hosts, then resumes

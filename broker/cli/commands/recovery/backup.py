@@ -7,6 +7,7 @@ from typing import Any
 import click
 import msgspec
 
+from broker.cli.commands.recovery.backup_copies import copies
 from broker.cli.commands.recovery.backup_schedule import schedule
 from broker.cli.commands.recovery.restore import (
     create_temporary_node_home,
@@ -15,18 +16,21 @@ from broker.cli.commands.recovery.restore import (
     verify_or_restore_backup,
 )
 from broker.cli.context import SETTINGS_FILE, CLIContext
+from broker.cli.node import subprocesses
 from broker.cli.node.home import check_not_enrolled
 from broker.cli.node.options import NodeOptions, add_node_options, pop_node_options
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal import prompt
 from broker.cli.terminal.json_output import to_json_value
+from broker.cli.truststore.download import parse_pin
 from broker.cli.user_files import expand_user_path, stage_output_in_data_dir
 from broker.clock import boottime_ms, wall_clock_s
 from broker.display.formatting import format_count, format_rfc3339, group_digits
-from broker.errors import BusyError, ConflictError
+from broker.errors import BusyError, ConflictError, UnavailableError
 from broker.runtime.exit_codes import Exit
 from broker.settings.loading import names_database
 from broker.wire.backup import (
+    BackupListView,
     BackupView,
     ListBackups,
     RestoreParams,
@@ -41,8 +45,16 @@ BUSY_WAIT_MS = 120_000
 BUSY_RETRY_MS = 1_000
 DIGEST_PREFIX_LENGTH = 16
 
+pin_option = click.option(
+    "--pin",
+    default="",
+    metavar="HEX",
+    callback=lambda _context, _option, text: parse_pin(text) if text else "",
+    help="The CA's SHA-256 fingerprint, if the kit has none or an earlier one.",
+)
 
-@click.group(cls=CommandGroup, commands=(schedule,))
+
+@click.group(cls=CommandGroup, commands=(schedule, copies))
 def backup() -> None:
     """Create, list, verify and restore CA backups."""
 
@@ -110,8 +122,11 @@ def _create_backup_at(ctx: CLIContext, path: Path) -> BackupView:
 @backup.command(name="list")
 @pass_session
 def list_(ctx: CLIContext) -> None:
-    """List the backups in the backup directory, newest first."""
-    view = ctx.create_api_client().call(ListBackups())
+    """List the backups on this host, newest first.
+
+    On a member, this shows its copy of the CA's backup, even while the CA or the node is down.
+    """
+    view = _fetch_backups(ctx)
     if ctx.json:
         ctx.screen.print_json("backup-list", to_json_value(view))
         return
@@ -130,6 +145,14 @@ def list_(ctx: CLIContext) -> None:
             for entry in view.backups
         ],
     )
+    if not ctx.node_option and not view.backups and _is_member(ctx):
+        ctx.screen.print_note("this host keeps no copy of the CA's backup; try the other hosts")
+        return
+    for entry in view.backups:
+        if entry.is_copy:
+            ctx.screen.verbatim.line(f"copy: {entry.path}")
+    if view.backups and view.next_at is None and all(entry.is_copy for entry in view.backups):
+        return
     schedule = "no automatic backup is scheduled"
     if view.next_at is not None:
         schedule = (
@@ -138,6 +161,21 @@ def list_(ctx: CLIContext) -> None:
             else "a backup is due, but may wait until the node has been running for 5 minutes"
         )
     ctx.screen.print_note(f"stored in {view.directory}; {schedule}")
+
+
+def _fetch_backups(ctx: CLIContext) -> BackupListView:
+    try:
+        return ctx.create_api_client().call(ListBackups())
+    except UnavailableError:
+        if ctx.node_option or not _is_member(ctx):
+            raise
+    return subprocesses.run_broker_subcommand(
+        ctx.paths, "list-copies", ListBackups(), BackupListView, progress_text="reading the copies"
+    )
+
+
+def _is_member(ctx: CLIContext) -> bool:
+    return ctx.paths.membership.exists() and not ctx.paths.authority.exists()
 
 
 def _describe_kit(kit_id: str, current: str) -> str:
@@ -151,16 +189,22 @@ def _describe_kit(kit_id: str, current: str) -> str:
 @click.option(
     "--kit-file", metavar="PATH|-", help="Recovery kit, to decrypt and verify the contents too."
 )
+@pin_option
 @pass_session
-def verify(ctx: CLIContext, file: Path, *, kit_file: str | None) -> None:
+def verify(ctx: CLIContext, file: Path, *, kit_file: str | None, pin: str) -> None:
     """Verify a backup file.
 
     Without the recovery kit, this checks only the file's integrity and its CA signature. Requires
     neither a node nor a network.
     """
+    if pin and not kit_file:
+        raise click.UsageError("--pin requires --kit-file")
     kit = prompt.read_recovery_kit(ctx, kit_file) if kit_file else ""
     with create_temporary_node_home() as paths:
-        info = verify_or_restore_backup(paths, file, RestoreParams(kit=kit, verify_only=True))
+        info = verify_or_restore_backup(
+            paths, file, RestoreParams(kit=kit, verify_only=True, pin=pin)
+        )
+    _warn_of_unknown_origin(ctx, info)
     _print_backup_info(ctx, "backup-verify", info)
 
 
@@ -178,6 +222,7 @@ def verify(ctx: CLIContext, file: Path, *, kit_file: str | None) -> None:
     help="Add a new CA passphrase, if the old one is lost.",
 )
 @click.option("--unsigned", is_flag=True, help="Accept a backup made while the CA was locked.")
+@pin_option
 @add_node_options
 @pass_session
 def restore(ctx: CLIContext, /, **args: Any) -> int:
@@ -189,7 +234,7 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
     options, file = pop_node_options(args), Path(args["file"])
     check_not_enrolled(ctx.home)  # before prompting for the secret
     kit = prompt.read_recovery_kit(ctx, args["kit_file"])
-    params = RestoreParams(kit=kit, verify_only=True, unsigned=args["unsigned"])
+    params = RestoreParams(kit=kit, verify_only=True, unsigned=args["unsigned"], pin=args["pin"])
     with create_temporary_node_home() as paths:
         info = verify_or_restore_backup(paths, file, params)
     if not info.signed and not args["unsigned"]:
@@ -202,6 +247,7 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             f"this is a backup of {info.host}, so the restored host cannot be {options.node_name}",
             hint="omit --node-name: a host that holds the CA key keeps its name",
         )
+    _warn_of_unknown_origin(ctx, info)
     if info.services:
         ctx.screen.warn(
             ProblemCode.RESTORE_SERVICES_REVOKED,
@@ -240,6 +286,15 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
         ctx, "backup-restore", _restore_backup_into_node_home(ctx, file, params, info, options)
     )
     return Exit.OK
+
+
+def _warn_of_unknown_origin(ctx: CLIContext, info: RestoreResult) -> None:
+    if info.opened and info.origin == "unknown":
+        ctx.screen.warn(
+            ProblemCode.BACKUP_ORIGIN_UNKNOWN,
+            "the secret alone cannot prove that this backup is of your CA; to rule out a forgery, "
+            "add --pin with the sha256 on the recovery kit",
+        )
 
 
 def _restore_backup_into_node_home(
@@ -295,7 +350,10 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
     for steps in info.services:
         screen.line(f"  {format_step(steps.grant)}")
         screen.line(f"  {format_step(steps.deploy)}")
-    screen.line("also repeat `ssh enable`, `trust check --enable` and `hook add` if it used them")
+    if info.steps:
+        screen.line("to finish:")
+    for step in info.steps:
+        screen.line(f"  {step}")
 
 
 def _describe_backup_contents(info: RestoreResult) -> str:

@@ -5,10 +5,12 @@ after it was created.
 """
 
 from collections.abc import Iterator
+from pathlib import Path
 
 from broker.cli.commands.members.table import MemberQuery, fetch_members
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.display import backup_copies, standby_text
 from broker.errors import MeshError
 from broker.text import abbreviate_list
 from broker.wire.backup import (
@@ -17,6 +19,7 @@ from broker.wire.backup import (
     describe_rollover_effect,
 )
 from broker.wire.console_api import DrillCheckResult
+from broker.wire.node import StatusView
 
 MAX_HOSTS_SHOWN = 8
 ALL_MEMBERS_QUERY = MemberQuery(
@@ -63,3 +66,27 @@ def _check_for_newer_members(ctx: CLIContext, backup: RestoreResult) -> DrillChe
     )
     detail = f"{summary}; after a restore {have} to join again"
     return DrillCheckResult("joined since", "warn", detail, ctx.format_command("backup create"))
+
+
+def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> DrillCheckResult:
+    """Check that something to restore would outlive the CA's disk."""
+    name = "elsewhere"
+    if backup.host != load_own_membership(ctx).host:
+        return DrillCheckResult(name, "ok", f"this file is not on {backup.host}, which made it")
+    try:
+        view = ctx.create_api_client().get("/v1/status?limit=1", StatusView)
+    except MeshError as error:
+        return DrillCheckResult(name, "skip", f"cannot list the copies: {error.detail}", error.hint)
+    copies = view.backup_copies
+    if copies and any(holder.is_keeper and holder.copies for holder in copies.holders):
+        return DrillCheckResult(name, "ok", backup_copies.describe(copies, view.now))
+    if any(line.state == "ready" for line in standby_text.list_standbys(view.standbys)):
+        return DrillCheckResult(name, "ok", "another key holder has the CA too")
+    if file.stat().st_dev != ctx.paths.data.stat().st_dev:
+        return DrillCheckResult(name, "ok", "this file is on another file system than the CA")
+    detail = (
+        "every backup that certmesh knows of is on the CA's own disk, and would be lost with it"
+    )
+    command = "backup copies" if copies and copies.mode != "off" else "backup copies auto"
+    hint = f"test a backup on other storage, or let members keep one: {ctx.format_command(command)}"
+    return DrillCheckResult(name, "warn", detail, hint)

@@ -128,10 +128,12 @@ def restore(ctx: CLIContext, *, file: Path | None, kit_file: str | None) -> int:
     kit = read_recovery_kit(ctx, kit_file) if kit_file else ""
     ctx.screen.print_note("running the drill on a copy; live data is not changed")
     steps = tuple(run_restore_drill(ctx, file, kit))
-    summary_without_kit = "the backup is intact, but decryption was not tested"
-    return _print_and_record_drill_result(
-        ctx, "restore", steps, "this mesh can be restored" if kit else summary_without_kit
-    )
+    summary = "this mesh can be restored"
+    if not kit:
+        summary = "the backup is intact, but decryption was not tested"
+    elif any((step.name, step.state) == ("elsewhere", "warn") for step in steps):
+        summary = "the backup works, but would not survive the loss of this disk"
+    return _print_and_record_drill_result(ctx, "restore", steps, summary)
 
 
 def _print_and_record_drill_result(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.cli.commands.recovery.backup_diff import compare_backup_with_mesh
+from broker.cli.commands.recovery.backup_diff import check_other_disks, compare_backup_with_mesh
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.node import subprocesses
 from broker.cli.node.home import HEADER, NodeHome, SettingValues, prepare_node_home_directory
@@ -67,26 +67,27 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
         return
     try:
         with create_temporary_node_home() as paths:
-            info = verify_or_restore_backup(paths, file, RestoreParams(kit=kit, verify_only=True))
+            info = verify_or_restore_backup(paths, file, RestoreParams(kit="", verify_only=True))
             yield _check_backup_age(ctx, file, info)
             comparison = tuple(compare_backup_with_mesh(ctx, info))
             yield from comparison
             if any(step.state == "fail" for step in comparison):
                 return
+            yield check_other_disks(ctx, file, info)
             if not kit:
                 hint = "add --kit-file PATH with the recovery kit that `certmesh init` printed"
                 yield DrillCheckResult(
                     "kit", "warn", "no recovery kit given, so the backup was not decrypted", hint
                 )
                 return
+            # The fingerprint has just been compared with the running mesh's.
+            params = RestoreParams(kit=kit, unsigned=not info.signed, pin=info.pin)
+            restored = verify_or_restore_backup(paths, file, params)
             detail = (
-                f"decrypted the backup: {info.rows} journal entries, "
-                f"{format_count(info.members, 'host')}"
+                f"decrypted the backup: {restored.rows} journal entries, "
+                f"{format_count(restored.members, 'host')}"
             )
             yield DrillCheckResult("kit", "ok", detail)
-            restored = verify_or_restore_backup(
-                paths, file, RestoreParams(kit=kit, unsigned=not info.signed)
-            )
             yield DrillCheckResult(
                 "restored",
                 "ok",
@@ -102,7 +103,8 @@ def run_restore_drill(ctx: CLIContext, file: Path | None, kit: str) -> Iterator[
 def _find_newest_backup(ctx: CLIContext) -> Path | None:
     configured = ctx.settings.backup.directory
     directory = Path(configured) if configured else ctx.paths.data / "backup"
-    return max(directory.glob(BACKUP_GLOB), key=lambda path: path.stat().st_mtime, default=None)
+    files = (*directory.glob(BACKUP_GLOB), *ctx.paths.kept_backups.glob(BACKUP_GLOB))
+    return max(files, key=lambda path: path.stat().st_mtime, default=None)
 
 
 def _check_backup_age(ctx: CLIContext, file: Path, info: RestoreResult) -> DrillCheckResult:

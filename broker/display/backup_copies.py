@@ -1,0 +1,33 @@
+"""Say which hosts have a copy of the CA's backup, and how old it is. No I/O."""
+
+from broker.display.duration import format_age
+from broker.text import abbreviate_list
+from broker.wire.backup_copies import BackupCopies, CopyHolder
+
+
+def describe(copies: BackupCopies | None, now: int) -> str:
+    """Return the sentence for `status` and the dashboard, or "" if there is nothing to say."""
+    if copies is None:
+        return ""
+    if held := [_describe_holder(holder, now) for holder in copies.holders if holder.copies]:
+        return f"The CA's backup is copied to {abbreviate_list(held)}."
+    if copies.mode == "off":
+        return ""
+    return "No member has a copy of the CA's backup" + (
+        f": {copies.note}." if copies.note else " yet."
+    )
+
+
+def describe_state(holder: CopyHolder) -> str:
+    if not holder.is_keeper:
+        return "no longer updated"
+    if not holder.is_online:
+        return "offline"
+    if holder.is_current:
+        return "current"
+    return "update failed" if holder.failure else "update pending"
+
+
+def _describe_holder(holder: CopyHolder, now: int) -> str:
+    age = format_age(holder.copies[0].created_at, now)
+    return f"{holder.host} ({describe_state(holder)}, made {age})"

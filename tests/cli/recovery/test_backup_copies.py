@@ -1,0 +1,62 @@
+"""The commands that show, choose and find the members' copies of the backup."""
+
+import shutil
+
+import pytest
+
+from broker.runtime.exit_codes import Exit
+from broker.wire.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
+from tests.support.cli import sample_views
+from tests.support.cli.fake_console import running_fake_console
+from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.in_process_broker import InProcessBroker
+
+COPY = HeldCopy("ab" * 32, sample_views.NOW - 7200, 99, 1, 7, "cd" * 32, "74afcdc2", "/a.cmbackup")
+KEPT = BackupCopies("auto", (CopyHolder("pi", True, True, (COPY,), failure="the disk is full"),))
+
+
+@pytest.fixture
+def backed_up(home):
+    broker = InProcessBroker.create_with_new_mesh(home)
+    broker.paths.settings.write_text('[node]\nname = "atlas"\n')
+    file = take_backup(broker)
+    broker.ledger.close()
+    return broker.paths, file
+
+
+@pytest.mark.parametrize("choice", ["a b c", "auto pi", "pi off"])
+def test_ambiguous_choice_is_refused(certmesh, choice):
+    assert certmesh("backup", "copies", *choice.split()).status == Exit.USAGE
+
+
+def test_turning_copies_on_names_the_risk_and_any_failure(certmesh, console):
+    console.answer("POST", "/v1/backups/copies", BackupCopiesView(KEPT))
+    done = certmesh("backup", "copies", "auto")
+    assert "recovery kit" in done.err
+    assert "pi: the disk is full" in done.out
+
+
+@pytest.mark.long
+def test_stopped_member_lists_its_copy_and_notices_damage(certmesh, backed_up):
+    paths, file = backed_up
+    shutil.rmtree(paths.authority)
+    paths.kept_backups.mkdir()
+    (paths.home / "log").mkdir()
+    copy = file.rename(paths.kept_backups / file.name)
+    assert str(copy) in certmesh("backup", "list").out
+    content = bytearray(copy.read_bytes())
+    content[100] ^= 1
+    copy.write_bytes(content)
+    (entry,) = certmesh("backup", "list", "--json").body["backups"]
+    assert "damaged" in entry["problem"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("copies", "state"), [(KEPT, "ok"), (BackupCopies("auto"), "warn")])
+def test_drill_warns_unless_another_disk_has_a_backup(certmesh, backed_up, copies, state):
+    paths, _ = backed_up
+    paths.run.mkdir(mode=0o700, exist_ok=True)
+    with running_fake_console(paths.api_socket) as console:
+        console.answer("GET", "/v1/status?limit=1", sample_views.status(backup_copies=copies))
+        steps = certmesh("drill", "restore", "--json").body["steps"]
+    assert {step["name"]: step["state"] for step in steps}["elsewhere"] == state
