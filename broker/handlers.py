@@ -27,6 +27,7 @@ from broker.authority import (
     root_key_access,
     unlock,
 )
+from broker.backup import copy_status
 from broker.backup import handlers as backup_requests
 from broker.core.handler import BoundHandler, collect_declared_handlers
 from broker.enrollment import approvals, invites, join, tokens
@@ -128,6 +129,7 @@ HANDLERS = collect_declared_handlers(
     orders,
     forwarded_requests,
     backup_requests,
+    copy_status,
     outbox,
     sharing_requests,
     compliance,

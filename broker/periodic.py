@@ -9,6 +9,7 @@ from broker.authority.machine_key import register_primary_machine_key
 from broker.authority.renew import journal_issuing_cert_if_unpublished
 from broker.authority.rollover import retire_old_ca_if_unused
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
+from broker.backup import fresh_copy
 from broker.backup.schedule import start_backup_if_due
 from broker.clock import boottime_ms
 from broker.core.batch import Batch, StandbyTooOldError
@@ -65,6 +66,7 @@ class PeriodicTasks:
     def __init__(self, subsystems: Subsystems) -> None:
         self._subsystems = subsystems
         silent_key_holders.load(subsystems.node)
+        fresh_copy.load(subsystems.backups)
         now_ms = boottime_ms()
         self._next_storage_check_ms = self._next_slow_ms = self._next_flush_ms = now_ms
         self._next_address_check_ms = now_ms
@@ -185,6 +187,7 @@ class PeriodicTasks:
         shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)
         resolve_names_if_due(subsystems.sharing, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
+        fresh_copy.run_periodic_tasks(subsystems.backups, batch, now_ms, now)
         update_published_ssh_ca_keys(subsystems.roster, batch)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)
         theft.close_if_cured(subsystems.status, batch, Tick(now_ms, now))

@@ -22,6 +22,7 @@ from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_ca
 from broker.authority.unlock import try_unlock_ca_without_operator, would_restart_lock_ca
 from broker.authority.vault import load_ca_key_directory
+from broker.backup import offers
 from broker.backup.state import BackupState
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch
@@ -152,6 +153,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     authority.start_renewal = partial(start_renewal, roster)
     acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests, roster)
     backups = BackupState(*common, core, node, authority, failover)
+    roster.answer_copy_report = partial(offers.answer_report, backups)
     sharing = SharingState(
         *common, core, node, processes, authority, failover, replication, backups
     )

@@ -294,11 +294,12 @@ class BackupParams(Body, frozen=True):
 
     `target` is the backup's final path. If its file name was generated, `moment` is the timestamp
     in that name. The timestamp is advanced if needed, so that a later backup always has a later
-    one.
+    one. Backups that run at the same time need a different `work_directory` on the data disk.
     """
 
     target: str
     moment: UnixSeconds = UnixSeconds(0)
+    work_directory: str = ""
 
 
 class StagedBackup(Body, frozen=True):

@@ -128,7 +128,7 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
     every_s, last = backups.settings.backup.every.s, _load_last_backup(backups)
     if not _can_back_up(backups):
         return None
-    if (error := _find_kit_error(backups)) is not None:
+    if (error := find_kit_error(backups)) is not None:
         return HealthProblem(
             ProblemCode.BACKUP_FAILED, f"backups fail, because {error.detail}", remedy=error.hint
         )
@@ -163,7 +163,7 @@ def start_backup_if_due(backups: BackupState, now_ms: Millis, now: UnixSeconds) 
         progress.running
         or now_ms < progress.not_before_ms
         or get_next_backup_time(backups, now) != now
-        or _find_kit_error(backups) is not None
+        or find_kit_error(backups) is not None
     ):
         return
     last = _load_last_backup(backups)
@@ -199,9 +199,8 @@ def start_backup_in_background(
     if backups.progress.running:
         raise errors.BusyError("a backup is already in progress", retry_after_ms=5_000)
     backups.progress.running = True
-    path = target or get_backup_directory(backups) / _make_backup_filename(backups, now)
+    path = target or get_backup_directory(backups) / make_backup_filename(backups, now)
     keep = backups.settings.backup.keep if target is None else 0
-    make = backups.progress.make or partial(_run_backup_subprocess, backups.paths)
     job = _BackupJob(
         path,
         keep,
@@ -212,7 +211,9 @@ def start_backup_in_background(
         predates_sharing=not _is_root_key_shared(backups),
     )
     backups.core.background.run_in_dedicated_thread(
-        lambda: make(file.BackupParams(str(path), UnixSeconds(0) if target else now)),
+        lambda: write_staged(
+            backups, file.BackupParams(str(path), UnixSeconds(0) if target else now)
+        ),
         partial(_sign_staged_backup, backups, job),
     )
 
@@ -349,7 +350,7 @@ def _is_kit_replaced(backups: BackupState, kit_id: str) -> bool:
     return kit_id != get_kit_id(backups) and bool(backups.ledger.get_replacement_kit())
 
 
-def _find_kit_error(backups: BackupState) -> errors.ConflictError | None:
+def find_kit_error(backups: BackupState) -> errors.ConflictError | None:
     try:
         recovery_kit.require_usable(backups.authority, backups.node.require_key_holder_role())
     except errors.ConflictError as error:
@@ -450,7 +451,7 @@ def _can_back_up(backups: BackupState) -> bool:
     return is_key_holder and not is_restore_pending and mesh is not None and bool(mesh.recovery_key)
 
 
-def _make_backup_filename(backups: BackupState, now: UnixSeconds) -> str:
+def make_backup_filename(backups: BackupState, now: UnixSeconds) -> str:
     mesh = backups.node.membership.mesh_name if backups.node.membership else ""
     host = truncate_name_with_hash_suffix(backups.node.host, HOST_IN_NAME_MAX)
     return f"certmesh-{mesh}-{host}-{file.format_filename_time(now)}{SUFFIX}"
@@ -459,6 +460,12 @@ def _make_backup_filename(backups: BackupState, now: UnixSeconds) -> str:
 def _load_last_backup(backups: BackupState) -> LastBackup | None:
     raw = backups.ledger.get_local_value(LOCAL_BACKUP)
     return decode_untagged_struct(raw, LastBackup) if raw else None
+
+
+def write_staged(backups: BackupState, params: file.BackupParams) -> file.StagedBackup:
+    """Write an unsigned backup under a temporary name. Called in a thread."""
+    make = backups.progress.make or partial(_run_backup_subprocess, backups.paths)
+    return make(params)
 
 
 def _run_backup_subprocess(paths: Paths, params: file.BackupParams) -> file.StagedBackup:

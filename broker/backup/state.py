@@ -1,15 +1,19 @@
 """State of the backup subsystem."""
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
 from broker.authority.state import AuthorityState
 from broker.backup.file import BackupParams, StagedBackup
+from broker.backup.logic import Spending, Urgency
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.failover.state import FailoverState
 from broker.node.state import NodeState
+from broker.wire.backup_copies import HeldCopy
+from broker.wire.base import Body
 
 
 class BackupProgress(msgspec.Struct):
@@ -24,6 +28,51 @@ class BackupProgress(msgspec.Struct):
     not_before_ms: int = 0
 
 
+class SavedCopies(Body, frozen=True):
+    """What the primary stores about the members' copies in the ledger's node-local state.
+
+    `keepers` are the member IDs that it chose in `term`. `pin` and `keys` identify the CA and the
+    key files in the `offered` copy. `spent` lists that copy and those of the day before it.
+    """
+
+    keepers: tuple[str, ...] = ()
+    term: int = 0
+    offered: HeldCopy | None = None
+    pin: str = ""
+    keys: str = ""
+    spent: tuple[Spending, ...] = ()
+
+
+class Backlog(msgspec.Struct):
+    """The urgency of the journal rows that follow the copy `digest`, up to `sequence`."""
+
+    digest: str = ""
+    sequence: int = 0
+    urgency: Urgency = Urgency.DAY
+
+
+class Uptime(NamedTuple):
+    """The first and the last of a member's uninterrupted heartbeats."""
+
+    since: int
+    until: int
+
+
+class CopyProgress(msgspec.Struct):
+    """The primary's work on the copy that it offers to members."""
+
+    saved: SavedCopies = SavedCopies()
+    backlog: Backlog = msgspec.field(default_factory=Backlog)
+    uptimes: dict[str, Uptime] = msgspec.field(default_factory=dict)
+    running: bool = False
+    failure: str = ""
+    serving_since_ms: int = 0
+    next_check_ms: int = 0
+    due_since_ms: int = 0
+    not_before_ms: int = 0
+    retry_delay_ms: int = 0
+
+
 class BackupState(Subsystem):
     """In-memory state of the backup subsystem."""
 
@@ -32,3 +81,4 @@ class BackupState(Subsystem):
     authority: AuthorityState
     failover: FailoverState
     progress: BackupProgress = msgspec.field(default_factory=BackupProgress)
+    copies: CopyProgress = msgspec.field(default_factory=CopyProgress)

@@ -39,6 +39,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "totp.step_used": "an enrollment code was used",
         "totp.rotated": "the TOTP enrollment secret was rotated",
         "policy.changed": "the policy was changed: {changed}",
+        "backup.copies_set": "backup copies were set to {choice}",
         "settings.shared": "the {feature} settings of all key holders were changed",
         "join.refused": "a join request from {host} at {source} was rejected: {code}",
         "approval.pending": "{host} at {source} requested to join",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from broker.authority import root_key, shared_names, unlock
 from broker.authority.revocation_limits import iter_limit_warnings
+from broker.backup import copy_status
 from broker.backup.schedule import build_backup_warning
 from broker.core.caller import Moment
 from broker.display.duration import format_duration_floor
@@ -184,6 +185,7 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
             build_backup_warning(health.backups, at.now),
         ),
     )
+    yield from copy_status.iter_problems(health.backups, at.now)
     yield from filter(None, (make_clock_skew_warning(node, at),))
     yield from expiry.iter_of_ca(health, at.now)
     yield from _iter_clones(health, at)

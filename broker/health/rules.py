@@ -100,6 +100,7 @@ RULES: Mapping[str, Rule] = {
     Code.AUDIT_WITNESS_MISMATCH: Rule(
         "error", "mesh", After(per_subject=False), "certmesh audit verify"
     ),
+    Code.BACKUP_COPY_FAILED: Rule("warning", "mesh", After(HOUR_S), "certmesh backup copies"),
     Code.BACKUP_FAILED: Rule("warning", "node", _BACKUP, "certmesh backup create"),
     Code.BACKUP_LACKS_ACTIVE_CA: Rule("warning", "node", _BACKUP, "certmesh backup create"),
     Code.BACKUP_OVERDUE: Rule("warning", "node", _BACKUP, "certmesh backup create"),

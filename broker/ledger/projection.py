@@ -193,6 +193,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.TOTPRotated: enrollment.apply_totp_rotated,
     facts.RevokedHostNameUnblocked: roster_projection.apply_revoked_host_name_unblocked,
     facts.MemberRenamed: roster_projection.apply_member_renamed,
+    facts.BackupCopiesSet: shared_settings.apply_backup_copies_set,
     facts.SettingsShared: shared_settings.apply_settings_shared,
     facts.APITokenCreated: tokens.apply_token_created,
     facts.TokenRevoked: tokens.apply_token_revoked,

@@ -12,6 +12,7 @@ import msgspec
 from broker.ledger.backend import Parameters
 from broker.ledger.journal_queries import JournalQueries
 from broker.ledger.rows import ConflictReviewRow
+from broker.ledger.shared_settings import BACKUP_COPIES_KEY
 from broker.ledger.sql_common import decode_and_unwrap_record, decode_record_with_timestamp
 from broker.wire import facts
 from broker.wire.facts import AnyFact, RecordOrigin
@@ -199,8 +200,9 @@ class MergeQueries(JournalQueries):
                 yield from self._iter_records_about_member(fact.member_id)
                 yield from self._iter_records_for_query(_ROLE, (fact.member_id,))
                 yield from self._iter_records_for_query(_PROMOTIONS)
-            case facts.SettingsShared():
-                yield from self._iter_records_for_query(_FEATURE, (fact.feature,))
+            case facts.SettingsShared() | facts.BackupCopiesSet():
+                key = fact.feature if isinstance(fact, facts.SettingsShared) else BACKUP_COPIES_KEY
+                yield from self._iter_records_for_query(_FEATURE, (key,))
                 yield from self._iter_records_for_query(_PROMOTIONS)
             case facts.LoginConfigured() | facts.LoginDisabled():
                 yield from self._iter_login_records()

@@ -86,10 +86,11 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
     if os.path.lexists(target):
         raise errors.ConflictError(f"{target} already exists", hint="choose a different file name")
     staged = get_backup_staging_path(target)
+    work_parent = Path(params.work_directory or paths.data)
     try:
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _remove_interrupted_files(paths, target.parent)
-        with _create_private_work_directory(paths) as workdir:
+        _remove_interrupted_files(work_parent, target.parent)
+        with _create_private_work_directory(work_parent) as workdir:
             return _write_backup(settings, paths, workdir, staged)
     except OSError as error:
         with contextlib.suppress(OSError):  # the directory itself may be unusable
@@ -238,18 +239,18 @@ def _verify_backup(
 
 
 @contextlib.contextmanager
-def _create_private_work_directory(paths: Paths) -> Iterator[Path]:
+def _create_private_work_directory(parent: Path) -> Iterator[Path]:
     """Yield a 0700 directory on the node's data disk, since the ledger copy is not encrypted."""
-    workdir = Path(tempfile.mkdtemp(prefix=WORKDIR_PREFIX, dir=paths.data))
+    workdir = Path(tempfile.mkdtemp(prefix=WORKDIR_PREFIX, dir=parent))
     try:
         yield workdir
     finally:
         shutil.rmtree(workdir, ignore_errors=True)
 
 
-def _remove_interrupted_files(paths: Paths, directory: Path) -> None:
-    """Remove files left by a killed backup process. Only one runs at a time."""
-    for workdir in paths.data.glob(f"{WORKDIR_PREFIX}*"):
+def _remove_interrupted_files(work_parent: Path, directory: Path) -> None:
+    """Remove files left by a killed backup process. Only one at a time uses these directories."""
+    for workdir in work_parent.glob(f"{WORKDIR_PREFIX}*"):
         shutil.rmtree(workdir, ignore_errors=True)
     for path in directory.glob(get_backup_staging_path(directory / "*.cmbackup").name):
         path.unlink(missing_ok=True)

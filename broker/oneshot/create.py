@@ -157,6 +157,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         networks=request.policy.networks,
         policy=request.policy,
         root_crl=authority.root_crl,
+        backup_copies=request.backup_copies,
         recovery_key=recovery_kit.derive_recovery_public_key(recovery),
         sealed_root_key=shared_root_key.encrypt_with_secret(
             authority.root, authority.root_key, sealed, recovery, os.urandom

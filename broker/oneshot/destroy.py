@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 
 from broker import errors
+from broker.backup import fresh_copy
 from broker.clock import wall_clock_s
 from broker.core.lock import hold_broker_lock
 from broker.election.election import PRIMARY_PHASES
@@ -224,7 +225,8 @@ def _list_key_directories(paths: Paths) -> tuple[Path, ...]:
     vaults = (paths.authority, *sorted(paths.data.glob(f"{paths.authority.name}.*")))
     unfinished = sorted(paths.data.glob(f"{UNFINISHED_PREFIX}*"))
     keys = (paths.ca_unlock_secret_file.parent, paths.certificates, get_curve_key_directory(paths))
-    return (*keys, *(path for path in (*vaults, *unfinished) if path.is_dir()))
+    offered = paths.data / fresh_copy.DIRECTORY
+    return (*keys, *(path for path in (*vaults, *unfinished, offered) if path.is_dir()))
 
 
 def _overwrite_with_random_bytes(path: Path) -> None:

@@ -118,6 +118,7 @@ def record_heartbeat(
         _start_recovery_if_journal_lacks_entries(roster, batch, caller, member, request)
     if not presence.timer_s:
         _pass_member_observations_to_election(roster, batch, caller, member, request)
+    copy_offer = None
     if node.is_active_primary and not original_address:
         _update_member_endpoint(roster, batch, caller, member, request)
         if post_restore.mark_member_reconnected(roster.failover, batch, member.host):
@@ -128,6 +129,8 @@ def record_heartbeat(
         renew.adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
         if request.served_serial:
             _record_served_cert(roster, batch, member, request)
+        if request.copies is not None:
+            copy_offer = roster.answer_copy_report(member, request.copies, caller.now)
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     return HeartbeatAnswer(
         valid=request.pin == mesh.pin
@@ -147,6 +150,7 @@ def record_heartbeat(
         named=lifecycle.sign_new_name_for_renamed_member(roster, member, request),
         renew_at=mesh.policy.renew_at,
         twin=original_address,
+        copy_offer=copy_offer,
         wants_bundle=member_queries.is_bundle_version_unseen(
             roster.failover, member.host, _get_bundle_version(request)
         ),

@@ -1,6 +1,7 @@
 """In-memory state of the roster subsystem."""
 
 from collections import deque
+from collections.abc import Callable
 
 import msgspec
 
@@ -10,11 +11,13 @@ from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.enrollment.state import EnrollmentState
 from broker.failover.state import FailoverState
+from broker.ledger.rows import MemberRow
 from broker.node.state import NodeState
 from broker.renewal.state import RenewalState
 from broker.replication.state import ReplicationState
 from broker.roster.revocation_positions import RevocationPositions
-from broker.units import Millis
+from broker.units import Millis, UnixSeconds
+from broker.wire.backup_copies import CopyOffer, CopyReport
 from broker.wire.dashboard import DashboardSession
 from broker.wire.revocation_checks import ReportSites
 
@@ -44,6 +47,9 @@ class RosterState(Subsystem):
     audit: AuditState
     enrollment: EnrollmentState
     renewal: RenewalState
+    answer_copy_report: Callable[[MemberRow, CopyReport, UnixSeconds], CopyOffer | None] = (
+        lambda *_: None
+    )
     prune_queue: deque[str] = msgspec.field(default_factory=deque)
     partial_crls: bytes = b""
     check_report: tuple[int, Millis] | None = None

@@ -4,6 +4,7 @@ import os
 from typing import NamedTuple
 
 from broker.authority import root_key
+from broker.backup import copy_status
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import ALL_SERVICES, handler
@@ -158,6 +159,9 @@ def _build_status_view(
         root_key_note=root_key.format_reminder(status.authority),
         takeover=takeover.predict(status, standbys, caller.now) if mesh is not None else None,
         unshared=observe.list_unshared(status.sharing) if mesh is not None else (),
+        backup_copies=copy_status.describe(status.backups, caller.now)
+        if status.node.is_active_primary
+        else None,
         has_older_primary=primary is not None
         and primary.host not in status.node.deployments.held_by,
     )

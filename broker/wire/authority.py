@@ -40,6 +40,7 @@ class CreateMeshParams(RedactedRepr, Body, frozen=True):
     critical_constraints: bool = False
     constrain_root: bool = False
     host_domain: str = ""
+    backup_copies: bool = False
 
 
 class CreateMeshResult(RedactedRepr, Body, frozen=True):

@@ -36,6 +36,7 @@ class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
 
     `recovery_key` is the X25519 public key to which backups are encrypted. `sealed_root_key` is as
     in `RootKeyShared`. An older standby stores it unread, so it needs no fact level.
+    The same goes for `backup_copies`, which turns copies on until there is a `BackupCopiesSet`.
     """
 
     mesh_id: Hex
@@ -50,6 +51,7 @@ class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
     root_crl: DER = b""
     recovery_key: Hex = ""
     sealed_root_key: SealedRootKey = b""
+    backup_copies: bool = False
 
     @property
     def crl_url(self) -> str:

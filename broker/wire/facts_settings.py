@@ -4,8 +4,9 @@ from typing import Annotated
 
 from msgspec import Meta, field
 
+from broker.wire.backup_copies import CopiesMode
 from broker.wire.base import JournalRecord
-from broker.wire.ids import Text
+from broker.wire.ids import Hex, Text
 
 SettingValue = (
     bool
@@ -29,3 +30,11 @@ class SettingsShared(JournalRecord, frozen=True, tag="settings.shared"):
     nonce: bytes = b""
     ciphertext: bytes = b""
     resealed: bool = False
+
+
+class BackupCopiesSet(JournalRecord, frozen=True, tag="backup.copies_set"):
+    """An operator chose who keeps copies of the backup. `choice` is the mode or the host names."""
+
+    mode: CopiesMode
+    member_ids: tuple[Hex, ...]
+    choice: Text

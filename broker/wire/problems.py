@@ -73,6 +73,8 @@ class ProblemCode(StrEnum):
     AUDIT_WITNESS_MISMATCH = "audit.witness_mismatch"
     """A member recorded an audit log entry that is missing or different here."""
 
+    BACKUP_COPY_FAILED = "backup.copy_failed"
+    """A host that should keep a copy of the backup gets no new one."""
     BACKUP_FAILED = "backup.failed"
     """The last scheduled backup failed."""
     BACKUP_FOREIGN_ADDRESS = "backup.foreign_address"

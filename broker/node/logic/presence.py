@@ -156,6 +156,7 @@ class PresenceTable:
             self._unindex_crl_expiry(member_id)
             self._rows.pop(member_id, None)
             self.timer_ids -= {member_id}
+            self.copy_holder_ids -= {member_id}
             self._skews.pop(member_id, None)
             self._dirty.discard(member_id)
             self._timestamp_only.discard(member_id)

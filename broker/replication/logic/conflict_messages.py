@@ -200,6 +200,9 @@ def _describe_replaced_kit(
 def _describe_settings_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
+    if subject == "copies":
+        summary = f"backup copies are set to {kept.value}, not {lost.value} as on {lost.by}"
+        return summary, ("to see which hosts have a copy: certmesh backup copies",)
     summary = f"the shared {subject} settings from {kept.by} override those set on {lost.by}"
     return summary, ("to see the settings in effect: certmesh config show --origin",)
 

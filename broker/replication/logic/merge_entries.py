@@ -137,6 +137,12 @@ def _convert_settings_shared_record(
     return (merge.LastWriterWinsWrite(stamp, f"settings {fact.feature}", f"settings {digest}"),)
 
 
+def _convert_backup_copies_record(
+    stamp: LogicalTimestamp, fact: facts.BackupCopiesSet
+) -> tuple[merge.Entry, ...]:
+    return (merge.LastWriterWinsWrite(stamp, "settings copies", fact.choice),)
+
+
 def _convert_login_record(
     stamp: LogicalTimestamp, fact: facts.LoginConfigured | facts.LoginDisabled
 ) -> tuple[merge.Entry, ...]:
@@ -255,6 +261,7 @@ _CONVERTERS: dict[type, Callable[[LogicalTimestamp, Any], tuple[merge.Entry, ...
     facts.EnrollmentClosed: _convert_enrollment_change_record,
     facts.PolicyChanged: _convert_policy_changed_record,
     facts.TOTPRotated: _convert_totp_rotated_record,
+    facts.BackupCopiesSet: _convert_backup_copies_record,
     facts.SettingsShared: _convert_settings_shared_record,
     facts.LoginConfigured: _convert_login_record,
     facts.LoginDisabled: _convert_login_record,

@@ -19,6 +19,7 @@ from broker.clock import wall_clock_s
 from broker.wire.approval import ApprovalListView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority
 from broker.wire.backup import TakeBackup
+from broker.wire.backup_copies import SetBackupCopies
 from broker.wire.base import Request
 from broker.wire.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
 from broker.wire.enrollment import (
@@ -330,6 +331,7 @@ CASES: dict[type[Request], RetryCase] = {
     RevokeCertificate: _make_console_retry_case(
         lambda _: RevokeCertificate("4" * 32, "lost", OPERATOR)
     ),
+    SetBackupCopies: _make_console_retry_case(lambda _: SetBackupCopies("auto", (), OPERATOR)),
     TakeBackup: _make_console_retry_case(lambda _: TakeBackup(OPERATOR)),
     StartRollover: _make_console_retry_case(lambda _: StartRollover(PASSPHRASE.encode(), OPERATOR)),
     AbortRollover: RetryCase(

@@ -28,6 +28,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/invites": {"host": "guest"},
     "POST /v1/dashboard/grants/{name}": {},
     "POST /v1/backups": {},
+    "POST /v1/backups/copies": {"mode": "auto"},
     "PUT /v1/login/config": {
         "issuer": "not a URL",
         "client_id": "x",

@@ -71,6 +71,7 @@ KEY_EXPOSING_ROUTES = (
     ("POST", "/v1/ca/root-key/decline"),
     ("POST", "/v1/ca/renew"),
     ("POST", "/v1/backups"),
+    ("POST", "/v1/backups/copies"),
     ("POST", "/v1/ca/rollover"),
     ("POST", "/v1/tokens"),
     ("POST", "/v1/dashboard/open"),

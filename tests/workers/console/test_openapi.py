@@ -120,6 +120,7 @@ LOCAL_ONLY_ROUTES = {
     ("POST", "/v1/enrollment/totp/rotate"),
     ("POST", "/v1/ca/slots"),
     ("POST", "/v1/backups"),
+    ("POST", "/v1/backups/copies"),
     ("POST", "/v1/ca/rollover"),
 }
 """Routes that carry a secret or change who holds one."""

@@ -343,6 +343,7 @@ def _create_mesh(
         policy=profiles.build_initial_policy(profile, home.settings.policy),
         outside=external_root.certificates,
         outside_key=external_root.key,
+        backup_copies=profile.name in {"just-me", "my-team"},
         **asdict(ca_options),
     )
     return run_broker_subcommand(
