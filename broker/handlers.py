@@ -27,7 +27,7 @@ from broker.authority import (
     root_key_access,
     unlock,
 )
-from broker.backup import copy_status
+from broker.backup import copy_download, copy_status, keeper
 from broker.backup import handlers as backup_requests
 from broker.core.handler import BoundHandler, collect_declared_handlers
 from broker.enrollment import approvals, invites, join, tokens
@@ -128,6 +128,8 @@ HANDLERS = collect_declared_handlers(
     invitations,
     orders,
     forwarded_requests,
+    copy_download,
+    keeper,
     backup_requests,
     copy_status,
     outbox,

@@ -9,7 +9,7 @@ from broker.authority.machine_key import register_primary_machine_key
 from broker.authority.renew import journal_issuing_cert_if_unpublished
 from broker.authority.rollover import retire_old_ca_if_unused
 from broker.authority.trust import sync_trusted_roots_and_notify_workers
-from broker.backup import fresh_copy
+from broker.backup import fresh_copy, keeper
 from broker.backup.schedule import start_backup_if_due
 from broker.clock import boottime_ms
 from broker.core.batch import Batch, StandbyTooOldError
@@ -185,6 +185,7 @@ class PeriodicTasks:
         restored_services.close_finished_reviews(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)
+        keeper.scan_if_due(subsystems.backups, now_ms)
         resolve_names_if_due(subsystems.sharing, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
         fresh_copy.run_periodic_tasks(subsystems.backups, batch, now_ms, now)

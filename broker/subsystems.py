@@ -22,7 +22,7 @@ from broker.authority.state import AuthorityState
 from broker.authority.trust import sync_trusted_roots_and_ca
 from broker.authority.unlock import try_unlock_ca_without_operator, would_restart_lock_ca
 from broker.authority.vault import load_ca_key_directory
-from broker.backup import offers
+from broker.backup import keeper, offers
 from broker.backup.state import BackupState
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.batch import Batch
@@ -154,6 +154,7 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests, roster)
     backups = BackupState(*common, core, node, authority, failover)
     roster.answer_copy_report = partial(offers.answer_report, backups)
+    keeper.scan_if_due(backups, core.started_ms)
     sharing = SharingState(
         *common, core, node, processes, authority, failover, replication, backups
     )

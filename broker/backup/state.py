@@ -7,6 +7,7 @@ import msgspec
 
 from broker.authority.state import AuthorityState
 from broker.backup.file import BackupParams, StagedBackup
+from broker.backup.keeper_state import KeeperState
 from broker.backup.logic import Spending, Urgency
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
@@ -80,5 +81,6 @@ class BackupState(Subsystem):
     node: NodeState
     authority: AuthorityState
     failover: FailoverState
+    keeper: KeeperState = msgspec.field(default_factory=KeeperState)
     progress: BackupProgress = msgspec.field(default_factory=BackupProgress)
     copies: CopyProgress = msgspec.field(default_factory=CopyProgress)

@@ -23,6 +23,7 @@ from broker.node.logic.duties import DutyIndex
 from broker.node.logic.presence import PresenceTable
 from broker.node.logic.revocations import RememberedRevocations, RevocationEvidence
 from broker.units import Millis
+from broker.wire.backup_copies import CopyReport
 from broker.wire.base import with_schema_name
 from broker.wire.failover import get_state_code
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult
@@ -153,6 +154,7 @@ class NodeState(Subsystem):
         is_ca_unlocked: Callback that returns whether the CA key is usable here.
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
         fence: See `broker.failover.fencing`.
+        own_copies: The backup copies that this node reports in its heartbeats.
         unknown_peers: Hosts with a valid certificate that the roster does not know, each with its
             member ID and the time it was last seen.
         clones: Broker instance IDs seen for each member.
@@ -178,6 +180,7 @@ class NodeState(Subsystem):
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
     fence: Fence = Fence()
+    own_copies: CopyReport | None = None
     unknown_peers: dict[str, tuple[str, UnixSeconds]] = msgspec.field(default_factory=dict)
     clones: CloneDetector = msgspec.field(
         default_factory=lambda: CloneDetector(CLONE_TRACKING_HOSTS_MAX)

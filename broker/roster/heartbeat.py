@@ -337,6 +337,7 @@ def prepare_heartbeat(
             node, _get_primary_id_if_standby(node), with_reports=bool(outdated)
         ),
         deployments_for=outdated,
+        copies=node.own_copies,
         check_crl=revocation_checks.get_crl_number_in_use(roster, caller.now_ms),
         sessions=sessions.list_people(roster, caller.now_ms),
     )

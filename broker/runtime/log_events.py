@@ -162,6 +162,10 @@ class EventName(StrEnum):
     """A backup could not be created."""
     BACKUP_RESTORED = "backup.restored"
     """This node was restored from a backup."""
+    BACKUP_COPY_STORED = "backup.copy_stored"
+    """This member verified and stored a copy of the CA's backup."""
+    BACKUP_COPY_FAILED = "backup.copy_failed"
+    """This member could not update its copy of the CA's backup, and keeps the previous one."""
     AUDIT_BROKEN = "audit.broken"
     """A journal head recorded by a member does not match the journal."""
     BROKER_AWAITED = "broker.awaited"
@@ -280,6 +284,7 @@ WARNING_EVENTS = frozenset(
         EventName.APPROVAL_EXPIRED,
         EventName.AUTH_FAILED,
         EventName.AUTH_THROTTLED,
+        EventName.BACKUP_COPY_FAILED,
         EventName.BACKUP_FAILED,
         EventName.BROKER_AWAITED,
         EventName.CA_UNLOCK_FAILED,

@@ -13,6 +13,7 @@ from broker.wire import (
     backup,
     backup_copies,
     base,
+    copy_transfer,
     dashboard,
     deployments,
     enforcement,
@@ -56,6 +57,7 @@ _MODULES = (
     backup_copies,
     login,
     forwarding,
+    copy_transfer,
     recovery_kit,
     *(replication, rollover, root_key, roster, key_slots, ssh, tokens, watchdog, work),
 )

@@ -2,8 +2,8 @@
 
 import ssl
 
+from broker.wire import copy_transfer, mesh_api, remote_workers, renewal, roster
 from broker.wire import enrollment as wire
-from broker.wire import mesh_api, remote_workers, renewal, roster
 from broker.wire.base import Ack
 from broker.wire.deployments import REPORTS_BYTES_MAX
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
@@ -227,6 +227,17 @@ def _build_register_worker_key_request(
         peer=request.peer,
         public_key=request.get_typed_body(remote_workers.RegisterRemoteWorkerKeyBody).public_key,
     )
+
+
+def _build_copy_chunk_request(request: routes.HTTPRequest) -> copy_transfer.ReadCopyChunk:
+    position = request.get_typed_body(copy_transfer.CopyPosition)
+    return copy_transfer.ReadCopyChunk(request.peer, position)
+
+
+def _build_copy_chunk_response(
+    chunk: copy_transfer.CopyChunk, _request: routes.HTTPRequest
+) -> routes.HTTPResponse:
+    return routes.HTTPResponse(chunk.data, content_type=logic.OCTET_STREAM)
 
 
 ENROLL_ROUTES = (
@@ -454,6 +465,16 @@ MESH_ROUTES = (
         body=remote_workers.RegisterRemoteWorkerKeyBody,
         build_request=_build_register_worker_key_request,
         reply=remote_workers.RemoteWorkerConnectionInfo,
+    ),
+    routes.Route(
+        method="POST",
+        path=copy_transfer.PATH,
+        summary="Download a chunk of the encrypted backup. Only for hosts that keep copies.",
+        body=copy_transfer.CopyPosition,
+        build_request=_build_copy_chunk_request,
+        reply=copy_transfer.CopyChunk,
+        render=_build_copy_chunk_response,
+        media=logic.OCTET_STREAM,
     ),
     *REPLICA_ROUTES,
 )

@@ -19,7 +19,8 @@ from broker.runtime.logs import log
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
-from broker.wire import roster
+from broker.wire import copy_transfer, roster
+from broker.wire.backup_copies import CopyOffer
 from broker.wire.base import Ack, Event
 from broker.wire.events import CertificateChanged, DeploymentsChanged, RoleChanged
 from broker.wire.ids import Service
@@ -27,8 +28,10 @@ from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.timer import INTERVAL_VARIABLE
 from workers.heartbeat import logic
+from workers.heartbeat.copy_download import CopyDownload
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
+from workers.shared.membership import load_membership
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
 from workers.shared.peers.threaded_calls import NoClientCertificateError
 
@@ -36,6 +39,9 @@ TIMEOUT_MS_MAX = 5_000
 TIMEOUT_MS_MIN = 1_000
 INTERRUPT_GRACE_MS = 200
 """Time that key holders still get to respond after an event has interrupted the iteration."""
+
+DOWNLOAD_MS_MIN = 500
+"""Time for a backup download even if a silent key holder has used up the heartbeat interval."""
 
 PRIMARY_PERIOD_MS = 60_000
 """The primary sends no heartbeats, and an event wakes the loop when its role changes."""
@@ -60,6 +66,8 @@ class HeartbeatLoop:
         self.period_ms = settings.heartbeat.interval.ms
         self._skew_warn_s = settings.heartbeat.skew_warn.s
         self._fanout: ParallelPeerCaller[NodeEndpoint] = ParallelPeerCaller(open_session)
+        self._open_session = open_session
+        self._download: CopyDownload | None = None
         self._wall = wall
         self._timer_s = int(os.environ.get(INTERVAL_VARIABLE, "0"))
         self._log_dedup = LogDeduplicator()
@@ -79,6 +87,7 @@ class HeartbeatLoop:
             if node.role in SENDING_ROLES and self._skipped_last:
                 self._log_unless_repeated(EventName.HEARTBEAT_FAILED, node.host, reason)
             self._skipped_last = True
+            self._close_download()
             if node.role == "primary":
                 return IterationResult(PRIMARY_PERIOD_MS, state="idle (this is the primary)")
             return IterationResult(state=reason)
@@ -92,10 +101,40 @@ class HeartbeatLoop:
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
             )
         outcome = replies.to_iteration_result()
-        next_ms = logic.compute_next_delay_ms(replies.answers, self.period_ms) - (
-            boottime_ms() - started_ms
-        )
+        due_ms = started_ms + logic.compute_next_delay_ms(replies.answers, self.period_ms)
+        self._continue_download(ctx, waiter, due_ms)
+        next_ms = 0 if waiter.interrupted else due_ms - boottime_ms()
         return IterationResult(next_in_ms=max(0, next_ms), error=outcome.error, state=outcome.state)
+
+    def _report_copy_offer(
+        self, ctx: WorkerContext, source: NodeEndpoint, offer: CopyOffer
+    ) -> None:
+        """Pass an offer to the broker, and prepare the download that it asks for."""
+        report = copy_transfer.ReportCopyOffer(source.host, offer)
+        position = ctx.ask(report, copy_transfer.CopyDownloadPlan).position
+        running = self._download
+        if position is None or (
+            running and (running.source, running.position) == (source, position)
+        ):
+            return
+        self._close_download()
+        if membership := load_membership(ctx.paths):
+            session = self._open_session(ctx.paths, membership)
+            self._download = CopyDownload(session, source, position)
+
+    def _continue_download(
+        self, ctx: WorkerContext, waiter: InterruptibleWait, due_ms: int
+    ) -> None:
+        if self._download is None:
+            return
+        self._download.run_until(ctx, waiter, max(due_ms, boottime_ms() + DOWNLOAD_MS_MIN))
+        if self._download.position is None:
+            self._close_download()
+
+    def _close_download(self) -> None:
+        if self._download is not None:
+            self._download.close()
+            self._download = None
 
     def _send_heartbeats(
         self,
@@ -112,6 +151,8 @@ class HeartbeatLoop:
             handled.add(target)
             if target in targets:
                 self._handle_response(ctx, replies, target.host, answer)
+                if isinstance(answer, roster.HeartbeatAnswer) and answer.copy_offer is not None:
+                    self._report_copy_offer(ctx, target, answer.copy_offer)
             else:
                 _report_response_to_broker(ctx, target.host, answer, elsewhere=True)
 

@@ -381,3 +381,18 @@ def test_question_names_the_services_that_stop_renewing(
     monkeypatch.setattr("broker.cli.terminal.prompt.ask_yes_no", ask := Mock(return_value=False))
     assert certmesh("leave").status == Exit.FAILED
     assert "wiki" in ask.call_args.args[1]
+
+
+def test_leave_archives_and_names_the_copy_of_an_unreachable_ca(
+    member_node_paths: Paths, certmesh: Certmesh, ca: SmallCA
+) -> None:
+    paths = member_node_paths
+    _write_membership(paths, ca, make_unreachable_endpoint())
+    paths.kept_backups.mkdir()
+    (paths.kept_backups / "last.cmbackup").write_bytes(b"the CA")
+
+    result = certmesh("leave", "--force", "--yes")
+
+    (copy,) = paths.data.glob("left-*/*/last.cmbackup")
+    assert copy.read_bytes() == b"the CA"
+    assert str(copy.parent) in result.err

@@ -219,6 +219,7 @@ def _make_request_body(mesh: Mesh, identity: ClientIdentity, row: str) -> Any:
                 mesh.send_member_request(mesh.primary, "GET", "/v1/bundle").body
             )
         },
+        "POST /v1/backup-copy": lambda: {"digest": "0" * 64, "offset": 0},
         "POST /v1/standby/accept": make_standby_accept_body,
         "POST /v1/unlock/keep": lambda: {
             "slot_id": slot,

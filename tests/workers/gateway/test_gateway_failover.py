@@ -18,6 +18,7 @@ from broker.errors import ForbiddenError, ForkedError, StaleTermError, WithheldE
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
 from broker.units import UnixSeconds
+from broker.wire import copy_transfer
 from broker.wire.base import Ack, Request
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
 from broker.wire.ids import Service
@@ -111,6 +112,18 @@ def test_failover_probe_passes_role_report_and_gossip_in_both_directions(
     assert (hello.peer.host, hello.claim, hello.gossip) == ("nas", make_role_report("nas"), GOSSIP)
     answer = msgspec.json.decode(response.body, type=HelloAnswer)
     assert (answer.claim, answer.gossip) == (make_role_report("atlas"), GOSSIP)
+
+
+def test_backup_chunk_is_read_for_the_authenticated_peer(gateway_harness: GatewayHarness) -> None:
+    chunk = copy_transfer.CopyChunk(PAGE[: copy_transfer.CHUNK_BYTES])
+    gateway_harness.broker.answers[copy_transfer.ReadCopyChunk] = lambda _: chunk
+
+    with connect_as_member(gateway_harness) as client:
+        response = client.ask("POST", copy_transfer.PATH, {"digest": "ab", "offset": 7})
+        assert client.ask("POST", copy_transfer.PATH, {"digest": "ab", "offset": -1}).status == 400
+
+    request = gateway_harness.broker.received_requests(copy_transfer.ReadCopyChunk)[0]
+    assert (request.peer.host, request.position.offset, response.body) == ("nas", 7, chunk.data)
 
 
 def test_heartbeat_passes_gossip_in_both_directions(gateway_harness: GatewayHarness) -> None:

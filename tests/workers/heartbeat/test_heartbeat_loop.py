@@ -14,6 +14,8 @@ from broker.errors import NotAMemberError, RevokedError
 from broker.runtime.log_events import EventName
 from broker.runtime.paths import Paths
 from broker.settings.sections import HeartbeatSettings, Settings
+from broker.wire import copy_transfer
+from broker.wire.backup_copies import CopyOffer
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
@@ -481,3 +483,37 @@ def test_reply_from_another_address_is_reported_only_if_the_key_holder_sent_it(
 
     (report,) = stub_broker.received_requests(ReportHeartbeatReply)
     assert (report.host, report.elsewhere) == ("node-a", True)
+
+
+def test_heartbeats_continue_while_a_backup_download_stalls(
+    heartbeat_loop: HeartbeatLoop,
+    worker_context: WorkerContext,
+    stub_broker: StubBroker,
+    fake_primary: FakeNode,
+) -> None:
+    content, stored, released = b"abcdef", bytearray(), threading.Event()
+
+    def serve(request: RecordedRequest) -> bytes:
+        released.wait(FOREVER_S)
+        offset = msgspec.json.decode(request.body, type=copy_transfer.CopyPosition).offset
+        return content[offset : offset + 2]
+
+    def plan(request: Request) -> copy_transfer.CopyDownloadPlan:
+        if isinstance(request, copy_transfer.StoreCopyChunk):
+            stored[request.position.offset :] = request.data
+        position = copy_transfer.CopyPosition("ab", len(stored))
+        return copy_transfer.CopyDownloadPlan(None if stored == content else position)
+
+    answer = msgspec.structs.replace(make_heartbeat_reply(next_ms=1), copy_offer=CopyOffer("ab", 6))
+    fake_primary.table["POST", "/v1/heartbeat"] = lambda _: answer
+    fake_primary.table["POST", copy_transfer.PATH] = serve
+    stub_broker.answers[copy_transfer.ReportCopyOffer] = plan
+    stub_broker.answers[copy_transfer.StoreCopyChunk] = plan
+    try:
+        for _ in range(2):
+            assert not heartbeat_loop.run_iteration(worker_context).error
+        assert not stored
+    finally:
+        released.set()
+    eventually(lambda: heartbeat_loop.run_iteration(worker_context) and stored == content)
+    assert len(fake_primary.requests_for_path(copy_transfer.PATH)) == 3

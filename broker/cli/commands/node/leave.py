@@ -6,6 +6,7 @@ any point, running it again resumes.
 """
 
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import click
@@ -95,8 +96,19 @@ def leave_without_notifying_ca(ctx: CLIContext, *, keeps_services: bool) -> None
     ctx.screen.print_note(
         f"deleted the old private key; the remaining state is archived in {archive_dir}"
     )
+    _mention_kept_backups(ctx, archive_dir)
     if has_ca_key:
         ctx.screen.print_note(f"delete {archive_dir}/ca, which has an encrypted copy of the CA key")
+
+
+def _mention_kept_backups(ctx: CLIContext, archive_dir: Path) -> None:
+    """Leaving never deletes them, because they may be all that is left of the CA."""
+    directory = archive_dir / ctx.paths.kept_backups.name
+    if any(directory.glob("*.cmbackup")):
+        ctx.screen.print_note(
+            f"{directory} has a backup of the CA, which the recovery kit opens; delete it unless "
+            "you need it to rebuild the CA"
+        )
 
 
 def _read_membership(ctx: CLIContext) -> Membership:
@@ -228,3 +240,4 @@ def _print_leave_result(
         return
     ctx.screen.line(f"{membership.host} left {membership.mesh_name}")
     ctx.screen.line(f"deleted its private key; the remaining state is archived in {archive_dir}")
+    _mention_kept_backups(ctx, Path(archive_dir))

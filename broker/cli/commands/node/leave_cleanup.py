@@ -108,7 +108,7 @@ def delete_keys_and_archive_node_state(paths: Paths, marker: LeaveInProgressMark
                 _delete_unlock_credentials(paths.ca_unlock_secret_file.parent)
             ensure_private_directory(archive_dir)
             matches = [*paths.data.glob(LEDGER_BACKUP_GLOB), *paths.data.glob(INACTIVE_CA_GLOB)]
-            extra_names = (path.name for path in matches)
+            extra_names = (path.name for path in (*matches, paths.kept_backups))
             for name in (*ARCHIVED_NAMES, *extra_names, paths.membership.name):
                 _move_durably(paths.data / name, archive_dir / name)
             (paths.data / MARKER_FILE).unlink(missing_ok=True)
