@@ -321,7 +321,7 @@ ANSWERS: dict[str, Shape] = {
     "audit-show": (audit.AuditView, {}),
     "audit-export": (None, {"file": str, "rows": int, "last": int}),
     "backup-create": (backup.BackupView, {}),
-    "backup-copies": (backup_copies.BackupCopiesView, {}),
+    "backup-copies": (backup_copies.BackupCopiesView, CHANGED),
     "backup-list": (backup.BackupListView, {}),
     "login-enable": (LoginEnabled, {}),
     "login-disable": (login.LoginChanged, {}),

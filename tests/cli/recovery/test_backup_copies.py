@@ -10,6 +10,8 @@ from tests.support.cli import sample_views
 from tests.support.cli.fake_console import running_fake_console
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.mesh.rollover_mesh import RolloverMesh
 
 COPY = HeldCopy("ab" * 32, sample_views.NOW - 7200, 99, 1, 7, "cd" * 32, "74afcdc2", "/a.cmbackup")
 KEPT = BackupCopies("auto", (CopyHolder("pi", True, True, (COPY,), failure="the disk is full"),))
@@ -30,10 +32,13 @@ def test_ambiguous_choice_is_refused(certmesh, choice):
 
 
 def test_turning_copies_on_names_the_risk_and_any_failure(certmesh, console):
+    console.answer("GET", "/v1/backups/copies", BackupCopiesView(BackupCopies("off")))
     console.answer("POST", "/v1/backups/copies", BackupCopiesView(KEPT))
     done = certmesh("backup", "copies", "auto")
     assert "recovery kit" in done.err
     assert "pi: the disk is full" in done.out
+    assert certmesh("backup", "copies", "auto", "--json").body["changed"]
+    assert not certmesh("backup", "copies", "--json").body["changed"]
 
 
 @pytest.mark.long
@@ -60,3 +65,20 @@ def test_drill_warns_unless_another_disk_has_a_backup(certmesh, backed_up, copie
         console.answer("GET", "/v1/status?limit=1", sample_views.status(backup_copies=copies))
         steps = certmesh("drill", "restore", "--json").body["steps"]
     assert {step["name"]: step["state"] for step in steps}["elsewhere"] == state
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", [("verify",), ("restore", "--dry-run")])
+def test_secret_alone_needs_a_pin_after_a_rollover(certmesh, home, command):
+    with install_fake_clock() as clock:
+        mesh = RolloverMesh.begin(home, clock, backup={"every": "0s"})
+        mesh.start()
+        mesh.run(120_000, until=lambda: mesh.status().trusting == mesh.status().members)
+        mesh.finish()
+        file, created = take_backup(mesh["atlas"].broker), mesh["atlas"].broker.creation
+    (kit := home / "kit").touch(mode=0o600)
+    kit.write_text(created.recovery)
+    words = ("backup", *command, str(file), "--kit-file", str(kit), "--json")
+    assert "backup.origin_unknown" in certmesh(*words).out
+    assert certmesh(*words, "--pin", created.pin).body["origin"] == "fingerprint"
+    assert certmesh(*words, "--pin", "ab" * 32).status == Exit.REFUSED

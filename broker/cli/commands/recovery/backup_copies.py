@@ -31,12 +31,15 @@ def copies(ctx: CLIContext, *, choice: tuple[str, ...]) -> None:
     They cannot read it, but with their copy and the recovery kit you can rebuild the CA. `auto`
     lets the primary choose up to two members that are usually on. `off` deletes the copies.
     """
-    request = _parse_choice(choice) if choice else GetBackupCopies()
-    view = ctx.create_api_client().call(request)
-    if choice:
+    request = _parse_choice(choice) if choice else None
+    api = ctx.create_api_client()
+    view = before = api.call(GetBackupCopies())
+    if request is not None:
+        view = api.call(request)
         ctx.screen.print_note(OFF_NOTE if view.copies.mode == "off" else ON_NOTE)
     if ctx.json:
-        ctx.screen.print_json("backup-copies", to_json_value(view))
+        changed = _get_choice(view.copies) != _get_choice(before.copies)
+        ctx.screen.print_json("backup-copies", to_json_value(view) | {"changed": changed})
     else:
         _print_copies(ctx, view.copies)
 
@@ -52,6 +55,10 @@ def _parse_choice(choice: tuple[str, ...]) -> SetBackupCopies:
             f"expected auto, off, or at most {KEEPERS_MAX} hosts, but got: {' '.join(choice)}"
         )
     return SetBackupCopies("hosts", hosts)
+
+
+def _get_choice(state: BackupCopies) -> tuple[str, set[str]]:
+    return state.mode, {holder.host for holder in state.holders if holder.is_keeper}
 
 
 def _print_copies(ctx: CLIContext, state: BackupCopies) -> None:
