@@ -180,6 +180,7 @@ class PeriodicTasks:
         update_probe_schedule(subsystems.guests, batch, now_ms)
         role.sync_role_with_roster(subsystems.failover, batch, now_ms)
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
+        rollback.check_inherited_head(subsystems.failover, batch, now_ms, batch.now)
         rollback.cancel_superseded_recovery(subsystems.failover, batch, now_ms)
         fencing.plan_poll(subsystems.failover, batch, now_ms)
         restored_services.close_finished_reviews(subsystems.failover, batch, now_ms)

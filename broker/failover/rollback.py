@@ -7,6 +7,9 @@ journal. The node then stops serving, sets the marker itself and polls the membe
 
 The recovery is canceled if another key holder has the missing entries or has led since. The
 election and the merge then lose nothing.
+
+A restored PostgreSQL database rolls back every key holder at once, so no merge can return the
+entries. Whichever node holds the lease recovers, even if an earlier primary signed the head.
 """
 
 from broker.core.batch import Batch
@@ -45,6 +48,22 @@ def recover_if_peer_saw_lost_journal_head(
     start_recovery_if_journal_rolled_back(failover, batch, head, now_ms, now)
 
 
+def check_inherited_head(
+    failover: FailoverState, batch: Batch, now_ms: Millis, now: UnixSeconds
+) -> None:
+    """Start recovery if the shared database lacks the head that this node knew before its term.
+
+    Members may never report that head, because the new term's head replaces it.
+    """
+    head = failover.gossip.inherited_head
+    if head is None or not failover.node.is_active_primary:
+        return
+    failover.gossip.inherited_head = None
+    batch.on_rollback.append(lambda: setattr(failover.gossip, "inherited_head", head))
+    gossip = SignedStatementGossip(head=head)
+    recover_if_peer_saw_lost_journal_head(failover, batch, gossip, now_ms, now)
+
+
 def start_recovery_if_journal_rolled_back(
     failover: FailoverState,
     batch: Batch,
@@ -54,9 +73,9 @@ def start_recovery_if_journal_rolled_back(
 ) -> None:
     """Stop serving and poll the members if this primary has lost the verified journal head."""
     node, ledger, before = failover.node, failover.ledger, failover.restored
-    if node.role != "primary" or node.hold_reason() or ledger.is_shared:
+    if node.role != "primary" or node.hold_reason():
         return
-    if head.primary != node.host or head.term < ledger.term:
+    if not _should_have_entry(failover, head):
         return
     if ledger.has_journal_entry_including_merged(head.sequence, head.hash):
         return
@@ -111,12 +130,20 @@ def cancel_superseded_recovery(failover: FailoverState, batch: Batch, now_ms: Mi
     batch.publish(RosterSyncRequested())
 
 
+def _should_have_entry(failover: FailoverState, head: JournalHeadPosition) -> bool:
+    """Return whether only an unnoticed rollback could explain the absence of this entry."""
+    ledger = failover.ledger
+    if head.term >= ledger.term:
+        return head.primary == failover.node.host
+    return ledger.is_shared and head.term >= ledger.get_last_recovery_term()
+
+
 def _other_key_holder_has_lost_entries(failover: FailoverState, term: int, sequence: int) -> bool:
     """Return whether another CA node's journal ends at or after (`term`, `sequence`).
 
     Its last entry must also be missing from this journal.
     """
-    return any(
+    return not failover.ledger.is_shared and any(
         (report.version_term, report.sequence) >= (term, sequence)
         and not failover.ledger.has_journal_entry_including_merged(report.sequence, report.hash)
         for report in failover.role_reports.values()

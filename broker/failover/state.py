@@ -33,6 +33,7 @@ class GossipState(msgspec.Struct):
     Attributes:
         published: The last sequence number that this primary signed, and the durable head's hash at
             that time.
+        inherited_head: With a shared ledger, `head` as of the last promotion, until it is checked.
         clones: Broker instance IDs seen for the other key holders.
     """
 
@@ -49,6 +50,7 @@ class GossipState(msgspec.Struct):
     number: int = 0
     next_beat_ms: int = 0
     kept_hash: str = ""
+    inherited_head: signed_statements.SignedJournalHead | None = None
     clones: CloneDetector = msgspec.field(default_factory=CloneDetector)
 
 

@@ -204,6 +204,8 @@ def promote_to_primary(
     assert election is not None
     assert membership is not None
     _undo_promotion_on_rollback(failover, batch, election, promotion.term)
+    if failover.ledger.is_shared:
+        failover.gossip.inherited_head = failover.gossip.head
     batch.set_term(promotion.term)
     fact = facts.FailoverPromoted(
         member_id=membership.member_id,

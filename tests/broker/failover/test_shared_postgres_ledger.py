@@ -1,13 +1,14 @@
 """Failover between in-process brokers that share one ledger on a real PostgreSQL server."""
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 from cryptography.x509 import ocsp
+from msgspec.structs import replace
 
 from broker.authority.rollover_readiness import list_standbys_without_next_ca_key
 from broker.errors import NotPrimaryError, StorageError, UnavailableError
@@ -54,6 +55,7 @@ from tests.support.mesh.notification_helpers import (
     list_notified_events,
 )
 from tests.support.mesh.postgres_lease import expire_leader_lease
+from tests.support.mesh.served_certificate_helpers import renew
 from tests.support.mesh.storage_failure_helpers import (
     get_node_and_primary_readiness,
     run_ignoring_storage_errors,
@@ -360,3 +362,45 @@ def test_standby_sends_a_database_outage_notification_only_when_the_primary_is_d
         )
     finally:
         cluster.start()
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "restart", "primary lost", "handover"])
+def test_restored_database_is_handled_as_a_rollback(
+    mesh: InProcessMesh, cluster: PostgresCluster, meanwhile: str
+) -> None:
+    def copy_database(source: str, target: str) -> None:
+        cluster.stop()
+        cluster.start()
+        cluster.run_sql(f"DROP DATABASE IF EXISTS {target}")
+        cluster.run_sql(f"CREATE DATABASE {target} TEMPLATE {source}")
+
+    def settle(ms: int) -> None:
+        for _ in range(ms // mesh.step_ms):
+            with suppress(StorageError):  # until the nodes have reconnected
+                mesh.run(mesh.step_ms)
+
+    mesh.run(2_000)
+    copy_database("mesh", "earlier")
+    settle(4_000)
+    renew(mesh, "cedar")
+    address = mesh["atlas"].broker.ledger.member_by_host("cedar").endpoint.addresses[0]
+    mesh["cedar"].peer = replace(mesh["cedar"].peer, address=address)
+    if meanwhile == "handover":
+        mesh["birch"].ask(Service.CONSOLE, PromoteNode("ann"), PromotionAnswer)
+    mesh.run(6_000)
+    assert mesh.primary().broker.subsystems.node.restored_at() is None
+
+    copy_database("earlier", "mesh")
+    expire_leader_lease(cluster)
+    mesh["atlas"].down = meanwhile == "primary lost"
+    if meanwhile == "restart":
+        mesh["atlas"].restart()
+        mesh["birch"].restart()
+    settle(14_000)
+
+    primary, peer = mesh.primary(), mesh["cedar"].peer
+    assert primary.broker.ledger.certificate(peer.serial) is None
+    causes = [fact.cause for _, fact in primary.broker.ledger.list_promotions()]
+    assert causes.count("rollback") == 1, causes
+    assert not mesh["cedar"].ask(Service.CONSOLE, GetNode(), NodeView).put_out
+    primary.ask(Service.CONSOLE, CLOSE, EnrollmentView)
