@@ -2,7 +2,7 @@
 
 from broker.acme.ca_hostname import renew_own_cert_if_missing_ca_name
 from broker.acme.challenges import fail_timed_out_challenges
-from broker.audit import journal_head_witness
+from broker.audit import gap_tracking, journal_head_witness
 from broker.audit.retention import start_archiving_if_due
 from broker.authority import revocation_adoption
 from broker.authority.machine_key import register_primary_machine_key
@@ -193,6 +193,7 @@ class PeriodicTasks:
         update_published_ssh_ca_keys(subsystems.roster, batch)
         retire_old_ca_if_unused(subsystems.authority, batch, now_ms, now)
         theft.close_if_cured(subsystems.status, batch, Tick(now_ms, now))
+        gap_tracking.update(subsystems.audit, batch, now_ms)
         journal_head_witness.record_lasting_mismatches(subsystems.audit, batch, now_ms)
         start_archiving_if_due(subsystems.audit, now_ms, now)
         self._run_alert_scan(batch, now)

@@ -3,24 +3,27 @@
 Each member stores the newest signed journal head (position and hash) that it has seen on disk, so
 it survives a restart and the loss of the primary. The stored head only moves forward. The primary
 compares the heads that members report with its own journal and records any mismatch that outlasts a
-grace period.
+grace period. A missing entry of an earlier term is a gap; see `broker.node.gaps`.
 """
 
 from functools import partial
 
+from broker.audit import gap_tracking
 from broker.audit.logic import JournalHeadMismatch, pick_newest_journal_head
 from broker.audit.state import AuditState
 from broker.core.batch import Batch
 from broker.election.inputs import JournalTermAndSequence
 from broker.errors import LedgerDamagedError, MeshError
+from broker.failover import recovery_reviews
 from broker.failover.gossip import verify_journal_head
 from broker.ledger.rows import MemberRow
-from broker.node import former_primaries
+from broker.node import gaps
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import JournalHeadMismatchDetected
+from broker.wire.facts_failover import GAP_ACTOR
 from broker.wire.signed_statements import JournalHeadPosition, SignedJournalHead
 
 LOCAL_WITNESS = "witness"
@@ -39,6 +42,22 @@ def get_newest_seen_journal_head(audit: AuditState) -> JournalHeadPosition | Non
     return pick_newest_journal_head(
         (_verify_gossiped_head(audit), bundle.head if bundle is not None else None)
     )
+
+
+def pick_head_to_report(audit: AuditState) -> JournalHeadPosition | None:
+    """Return the head for a heartbeat: the newest, unless the last of a term is still unreported.
+
+    A member can learn of a new term before it reaches the new primary, which needs that head to
+    tell whether it has lost anything.
+    """
+    newest, held = get_newest_seen_journal_head(audit), audit.head_to_report
+    if audit.node.role != "member" or not (held and newest and held.term < newest.term):
+        audit.head_to_report = newest
+    return audit.head_to_report
+
+
+def mark_head_reported(audit: AuditState) -> None:
+    audit.head_to_report = get_newest_seen_journal_head(audit)
 
 
 def save_newest_seen_journal_head(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
@@ -83,13 +102,6 @@ def compare_member_head(
     """On the primary, return whether the newest journal entry a member has seen is missing here."""
     if head is None or not head.hash or audit.node.role != "primary":
         return False
-    restore = audit.failover.restored
-    if (
-        restore is not None
-        and not restore.mark.rolled_back
-        and restore.was_head_lost_in_restore(head)
-    ):
-        return False  # the row is newer than the restored backup, and the journal records that gap
     is_present = _journal_contains_head(audit, head)
     if is_present:
         audit.witnesses.record_matching_head(member.member_id, member.host, head, now)
@@ -102,7 +114,7 @@ def compare_member_head(
             sequence=head.sequence,
             detail="the member witnessed a row that is not in this journal; will check again later",
         )
-    return is_present is False
+    return is_present is False and not _was_lost_in_restore(audit, head)
 
 
 def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
@@ -111,35 +123,46 @@ def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -
         return
     tracker, grace_ms = audit.witnesses, MISMATCH_GRACE_PERIODS * audit.settings.failover.grace.ms
     for mismatch in tracker.list_confirmed_mismatches():
-        if _is_settled(audit, mismatch.head, batch.now):
+        if mismatch.head.term < audit.ledger.term:
+            _open_gap(audit, batch, mismatch)
             tracker.confirm_or_drop_mismatch(mismatch, confirmed=False)
     for mismatch in tracker.list_mismatches_past_grace(now_ms, grace_ms):
         head = mismatch.head
         if (is_present := _journal_contains_head(audit, head)) is None:
             continue
-        if is_present:
+        if is_present or _was_lost_in_restore(audit, head):
             tracker.confirm_or_drop_mismatch(mismatch, confirmed=False)
             continue
         if not audit.core.write_limiter.allow("broken", now_ms, MISMATCH_ROW_INTERVAL_MS):
             return
         local_hash = audit.ledger.get_row_hash_at_sequence(head.sequence)
+        is_in_gap = _open_gap(audit, batch, mismatch)
         batch.append(
             JournalHeadMismatchDetected(mismatch.host, head.sequence, local_hash, head.hash),
-            "broker",
+            GAP_ACTOR if is_in_gap else "broker",
         )
-        tracker.confirm_or_drop_mismatch(mismatch, confirmed=True)
+        tracker.confirm_or_drop_mismatch(mismatch, confirmed=not is_in_gap)
         batch.on_rollback.append(partial(_mark_head_mismatch_unrecorded, audit, mismatch))
         log(EventName.AUDIT_BROKEN, host=mismatch.host, sequence=head.sequence, there=head.hash)
 
 
-def _is_settled(audit: AuditState, head: JournalHeadPosition, now: int) -> bool:
-    """Return whether a failed primary has returned the entry, or was removed without doing so."""
-    if head.primary == audit.node.host or head.term >= audit.ledger.term:
+def _open_gap(audit: AuditState, batch: Batch, mismatch: JournalHeadMismatch) -> bool:
+    """Leave a missing entry of an earlier term to its gap record, and return whether it is one."""
+    head = gaps.Head(mismatch.head.term, mismatch.head.sequence, mismatch.head.hash)
+    succession = gap_tracking.find_succession(audit.ledger, head.term)
+    if succession is None or _journal_contains_head(audit, mismatch.head):
         return False
-    return bool(_journal_contains_head(audit, head)) or (
-        former_primaries.find_unmerged_failure(audit.node, now) is not None
-        and head.primary not in former_primaries.list_absent(audit.node)
-    )
+    evidence = recovery_reviews.describe_head(mismatch.host, head)
+    gaps.open_once(audit.ledger, batch, succession, evidence, head)
+    return True
+
+
+def _was_lost_in_restore(audit: AuditState, head: JournalHeadPosition) -> bool:
+    """Return whether the entry is newer than the restored backup, and so no sign of tampering."""
+    restore = audit.failover.restored
+    if restore is None or restore.mark.rolled_back:
+        return False
+    return restore.was_head_lost_in_restore(head)
 
 
 def _journal_contains_head(audit: AuditState, head: JournalHeadPosition) -> bool | None:

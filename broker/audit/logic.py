@@ -56,6 +56,9 @@ class JournalHeadWitnessTracker:
         self._mismatches[key] = JournalHeadMismatch(host, head, now_ms)
         return True
 
+    def list_mismatches(self) -> tuple[JournalHeadMismatch, ...]:
+        return tuple(self._mismatches.values())
+
     def list_mismatches_past_grace(
         self, now_ms: Millis, grace_ms: int
     ) -> tuple[JournalHeadMismatch, ...]:

@@ -5,11 +5,13 @@ from collections.abc import Callable
 import msgspec
 
 from broker.audit.logic import JournalHeadWitnessTracker
+from broker.clock import boottime_ms
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.failover.state import FailoverState
 from broker.ledger.trimming import ArchivedRange
 from broker.node.state import NodeState
+from broker.wire.signed_statements import JournalHeadPosition
 
 
 class AuditState(Subsystem):
@@ -17,6 +19,8 @@ class AuditState(Subsystem):
 
     Attributes:
         witnesses: Journal heads reported by members.
+        head_to_report: The head that this node sends with its heartbeats.
+        assessed_term: The term in which earlier promotions were last checked for gaps.
         damage: Error from the last hash chain verification; empty if the chain is intact.
         next_archive_ms: When to check next for rows that are old enough to archive.
         archive: Function that archives old rows; None runs the `archive` subprocess.
@@ -26,6 +30,9 @@ class AuditState(Subsystem):
     node: NodeState
     failover: FailoverState
     witnesses: JournalHeadWitnessTracker = msgspec.field(default_factory=JournalHeadWitnessTracker)
+    head_to_report: JournalHeadPosition | None = None
+    assessed_term: int = 0
+    started_ms: int = msgspec.field(default_factory=boottime_ms)
     damage: str = ""
     next_archive_ms: int = 0
     archive: Callable[[], ArchivedRange | None] | None = None

@@ -14,6 +14,7 @@ from broker.core.handler import handler
 from broker.errors import BusyError, InternalError, MeshError
 from broker.ledger.audit import AuditReport
 from broker.ledger.rows import JournalRow
+from broker.node import gaps
 from broker.node.ledger_factory import audit_local_ledger
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
@@ -90,6 +91,8 @@ def verify_audit_hash_chain(
 def list_hosts_reporting_journal_mismatch(audit: AuditState, trail: AuditReport) -> tuple[str, ...]:
     """Return the hosts that report a journal mismatch now or are recorded as having done so."""
     current = {mismatch.host for mismatch in audit.witnesses.list_confirmed_mismatches()}
+    if gaps.find_open(audit.ledger):
+        current.update(trail.in_gaps)
     return tuple(sorted(current | set(trail.broken)))[:HOSTS_MAX]
 
 

@@ -197,10 +197,11 @@ def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBund
         revocations.keep_newest_revocations(ids, revocations.get_list_limit(name))
         for name, ids in lists.items()
     )
+    last = node.ledger.get_position_at_sequence(node.ledger.skip_backup_rows(head.sequence))
     return TrustBundleContents(
         mesh_id=mesh.mesh_id,
         pin=mesh.pin,
-        head=JournalHeadPosition(head.term, head.sequence, head.hash, node.host, now),
+        head=JournalHeadPosition(head.term, last.sequence, last.hash, node.host, now),
         bundle_sequence=node.get_last_bundle_change_sequence(),
         key_holders=node.get_roster_summary().key_holders,
         revoked_serials=tuple(revoked),

@@ -18,7 +18,7 @@ from broker.authority.revocation import (
 from broker.core.batch import Batch, StandbyTooOldError
 from broker.ledger.ledger import Ledger
 from broker.ledger.split_brain_merge_queries import HistoryRecord
-from broker.node import former_primaries
+from broker.node import former_primaries, gaps
 from broker.node.logic.revocations import RevocationEvidence
 from broker.node.state import NodeState
 from broker.pki import ssh_identities
@@ -71,15 +71,13 @@ def extend_blocks(node: NodeState, batch: Batch) -> None:
                 record_revocation(ledger, batch, fact, "restore")
 
 
-def find_recent_restore(node: NodeState, now: int) -> UnixSeconds | None:
-    """Return the time of a restore that may have lost a certificate that is still valid."""
-    at = node.restored_at()
-    return at if at is not None and now <= at + GUEST_LIFETIME_S_MAX else None
-
-
-def find_recent_loss(node: NodeState, now: int) -> UnixSeconds | None:
-    """Like `find_recent_restore`, but also count a failed primary that was removed."""
-    times = find_recent_restore(node, now), former_primaries.find_unmerged_failure(node, now)
+def find_last_loss(node: NodeState) -> UnixSeconds | None:
+    """Return the last time at which records can have been lost for good, even without a gap."""
+    times = (
+        node.restored_at(),
+        former_primaries.find_unmerged_failure(node.ledger),
+        gaps.find_open(node.ledger).primary_lost_at,
+    )
     return max(filter(None, times), default=None)
 
 
@@ -91,9 +89,11 @@ def revoke_name(
     `at` is the time of the loss, by default that of the last restore. The name of a host or of an
     older guest is spared, because their certificates would match too.
     """
-    ledger, at = node.ledger, at or find_recent_restore(node, batch.now)
+    ledger, at = node.ledger, at or node.restored_at()
     if at is None or ledger.member_by_host(name) or not is_possible_name(name):
         return False
+    if at + GUEST_LIFETIME_S_MAX < batch.now:
+        return False  # every certificate that was lost then has expired
     if (guest := ledger.find_active_guest_by_label(name)) and guest.created_at < at:
         return False
     if ledger.is_guest_revoked(holder_id := lost_holders.make_id(name, at)):
@@ -102,9 +102,10 @@ def revoke_name(
     return True
 
 
-def extend_hint(node: NodeState, hint: str, name: str, now: int) -> str:
+def extend_hint(node: NodeState, hint: str, name: str) -> str:
     """Add to the hint for an unknown name how to revoke it, if its record may have been lost."""
-    if find_recent_loss(node, now) is None:
+    gap = gaps.find_open(node.ledger)
+    if not (gap.restored_at or gap.primary_lost_at):
         return hint
     hint += "; to revoke a certificate that the CA has lost: certmesh cert revoke FILE"
     by_name = f"; without the file: certmesh device revoke {name} --force"

@@ -10,7 +10,7 @@ from typing import Any
 
 from broker.wire import lost_holders
 from broker.wire.audit import EMPTY_BYTES_TEXT, AuditLogEntry
-from broker.wire.facts_failover import RECOVERY_RULES, THEFT_RULE, THEFT_STEP_RULE
+from broker.wire.facts_failover import GAP_RULE, RECOVERY_RULES, THEFT_RULE, THEFT_STEP_RULE
 
 TEMPLATES: Mapping[str, str] = MappingProxyType(
     {
@@ -68,7 +68,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "request.forwarded": "the standby {host} forwarded {action} to {primary}",
         "merge.adopted": "an entry from a former primary was merged: {event}",
         "merge.conflict": "a merge conflict about {subject} was resolved and needs review",
-        "merge.reviewed": "a merge conflict was reviewed",
+        "merge.reviewed": "a review was closed",
         "token.created": "API token {name} was created",
         "token.revoked": "API token {name} was revoked",
         "dashboard.granted": "a certificate of {label} was given dashboard access: {scopes}",
@@ -220,6 +220,11 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "the shared {feature} settings were re-encrypted for the new CA",
     ),
     ("merge.conflict", lambda fields: fields.get("rule") in RECOVERY_RULES, RECOVERY_TEMPLATE),
+    (
+        "merge.conflict",
+        lambda fields: fields.get("rule") == GAP_RULE,
+        "changes may be missing on {subject}",
+    ),
     (
         "merge.conflict",
         lambda fields: fields.get("rule") == THEFT_RULE,

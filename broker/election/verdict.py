@@ -6,6 +6,8 @@ from typing import NamedTuple
 from broker.election.inputs import ElectionConfig, ElectionInputs
 from broker.wire.node import TakeoverMode
 
+UNWITNESSED = "not confirmed by another host"
+"""Stored in the journal as part of a promotion's evidence, and read back from there."""
 WITNESSES_LISTED_MAX = 8
 ISOLATED = "isolated: no contact with any other host for a full grace period"
 
@@ -54,5 +56,5 @@ def _explain_missing_witnesses(
 def describe_evidence(primary: str, silent_ms: int, witnesses: Iterable[str]) -> str:
     """Describe the evidence for a takeover, for the journal and for alerts."""
     names = ", ".join(sorted(witnesses)[:WITNESSES_LISTED_MAX])
-    confirmation = f"confirmed by {names}" if names else "not confirmed by another host"
+    confirmation = f"confirmed by {names}" if names else UNWITNESSED
     return f"no heartbeat from {primary} for {silent_ms / 1000:.1f} s ({confirmation})"

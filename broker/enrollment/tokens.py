@@ -18,7 +18,7 @@ from broker.core.logic.lockout import get_source_lockout_key
 from broker.display.formatting import short_id
 from broker.enrollment.state import EnrollmentState
 from broker.ledger.rows import TokenRow
-from broker.node import former_primaries
+from broker.node import former_primaries, gaps
 from broker.units import UnixSeconds
 from broker.wire import tokens as wire
 from broker.wire.base import Ack
@@ -102,7 +102,7 @@ def revoke_token(
         ):
             raise errors.NotFoundError(
                 "no active token has this name or ID",
-                hint=former_primaries.extend_hint(node, "certmesh token list"),
+                hint=gaps.extend_hint(node.ledger, "certmesh token list"),
                 already=bool(matches),
             )
     for row in matches:

@@ -169,6 +169,7 @@ def sign_newest_replicated_journal_head(
     if not sequence or published == failover.gossip.published:
         return
     failover.gossip.published = published
+    sequence = failover.ledger.skip_backup_rows(sequence)
     position = failover.ledger.get_position_at_sequence(sequence)
     rows = failover.ledger.list_audit_rows(sequence - 1, 1)
     version = JournalTermAndSequence(rows[0].term, position.sequence)

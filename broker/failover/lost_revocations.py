@@ -60,7 +60,5 @@ def apply_missing(
     recovered = revocation_adoption.apply_evidence(node, batch, evidence, reason, now).descriptions
     if recovered and not (will_merge and node.get_last_bundle_change_sequence() > before):
         lost = f"reported by {host}"
-        recovery_reviews.open_for_revocations(
-            failover.ledger, batch, RECOVERED_RULE, node.host, recovered, lost
-        )
+        recovery_reviews.open_for_revocations(node, batch, RECOVERED_RULE, recovered, lost)
         batch.publish(BundleChanged(node.get_last_bundle_change_sequence()))

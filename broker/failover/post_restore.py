@@ -18,6 +18,7 @@ from broker.failover import address_search, recovery_reviews, restored_identity,
 from broker.failover.logic import PostRestoreMemberPoll, PrimaryJournalPosition, get_position
 from broker.failover.state import FailoverState, RestoreMarker, RestoreProgress
 from broker.failover.takeover import promote_to_primary
+from broker.node import former_primaries, gaps
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
@@ -182,7 +183,7 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     services = restore.mark.services
     _mark_restore_complete(failover, batch, restore, term)
     cause = ROLLBACK_CAUSE if rolled_back else RESTORE_CAUSE
-    promotion = PromoteEffect(term, cause, gap, is_caretaker)
+    promotion = PromoteEffect(term, cause, gap + recovery_reviews.ASSESSED, is_caretaker)
     namesake = (
         () if rolled_back else restored_identity.revoke_lost_namesake(failover, poll.evidence)
     )
@@ -190,17 +191,22 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     adopted = promote_to_primary(failover, batch, promotion, now_ms, poll.evidence)
     # The record of a restore already counts the members, but a key holder may have been stolen.
     key_holders = dict(failover.ledger.list_revoked_with_role()).keys() - known
+    head = recovery_reviews.find_missing_head(failover, poll.evidence.key_holders)
+    answered = poll.polled_host_count - len(poll.unresponsive_hosts)
     if rolled_back or namesake or key_holders or len(adopted.descriptions) > adopted.members:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
         recovery_reviews.open_for_revocations(
-            failover.ledger, batch, rule, node.host, namesake + adopted.descriptions, gap
+            node, batch, rule, namesake + adopted.descriptions, gap, head=head
         )
+    elif head or not answered:
+        succession = former_primaries.list_successions(failover.ledger)[-1]
+        evidence = gap if answered else "no other host could say what followed the restored backup"
+        gaps.open_once(failover.ledger, batch, succession, evidence, head)
     if rolled_back:
         return
     restored_services.open_reviews(failover, batch, restore.mark.was, services)
     restored_identity.reenroll_self_with_new_member_id(failover, batch, restore.mark.member_id)
     revoked = adopted.members
-    answered = poll.polled_host_count - len(poll.unresponsive_hosts)
     batch.append(
         BackupRestored(
             failover.node.host, restore.mark.digest, poll.polled_host_count, answered, revoked

@@ -1,24 +1,40 @@
 """Tell the operator what was recovered after the journal lost entries, and what may be lost.
 
-The items go on the review list, which also raises a status warning and an alert.
+Both go into the gap record of the promotion; see `broker.node.gaps`.
 """
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
 
 from broker.authority.revocation_kinds import ACTOR
 from broker.core.batch import Batch
+from broker.display.formatting import format_rfc3339
+from broker.election.verdict import UNWITNESSED
+from broker.errors import LedgerDamagedError, MeshError
+from broker.failover.gossip import verify_journal_head
+from broker.failover.state import FailoverState
 from broker.ledger.ledger import Ledger
+from broker.ledger.rows import ConflictReviewRow
+from broker.node import former_primaries, gaps, held_copies
+from broker.node.state import NodeState
 from broker.text import abbreviate_list, truncate
-from broker.wire.facts import MergeConflict
-from broker.wire.facts_failover import ROLLBACK_RULE
+from broker.wire.backup_copies import HeldCopy
+from broker.wire.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
+from broker.wire.facts_failover import GAP_ACTOR, GAP_RULE, GAP_RULES, ROLLBACK_RULE
+from broker.wire.signed_statements import JournalHeadPosition
 
+ASSESSED = "; checked for a gap"
+"""Ends the evidence of a restore or a rollback, unless its release recorded no gaps."""
 ITEMS_LISTED_MAX = 12
 TEXT_LENGTH_MAX, SUMMARY_LENGTH_MAX = 600, 1_000
 _REPEAT_CHANGES = (
-    "repeat any other lost change; check: certmesh cert list --services, "
+    "repeat any lost change; check: certmesh cert list --services, "
     "certmesh device list, certmesh host list, certmesh token list, certmesh ssh list, "
-    "certmesh standby list, certmesh ca slot list, certmesh ca policy show"
+    "certmesh standby list, certmesh ca slot list, certmesh ca policy show, "
+    "certmesh enrollment show"
 )
 _REVOKE_UNLISTED = (
     "certificates issued in the lost period are not listed; to revoke one: "
@@ -26,28 +42,126 @@ _REVOKE_UNLISTED = (
 )
 
 
-def open_for_revocations(
-    ledger: Ledger, batch: Batch, rule: str, host: str, recovered: Sequence[str], lost: str
-) -> None:
-    """Add an item to `certmesh review` that reports a recovery from lost journal entries.
+def is_witnessed(fact: FailoverPromoted) -> bool:
+    return UNWITNESSED not in fact.evidence
 
-    `recovered` describes each revocation that was applied again.
+
+def is_missing(ledger: Ledger, head: gaps.Head) -> bool:
+    return not ledger.has_journal_entry_including_merged(head.sequence, head.hash)
+
+
+def describe_head(host: str, head: gaps.Head) -> str:
+    return f"{host} has seen row {head.sequence} of term {head.term}, which the CA lacks"
+
+
+def find_missing_head(
+    failover: FailoverState, reported: Iterable[JournalHeadPosition] = ()
+) -> gaps.Head | None:
+    """Return the newest signed head that this node knows of and that its journal lacks."""
+    seen = list(reported)
+    if (bundle := failover.node.mesh_view.bundle) is not None:
+        seen.append(bundle.head)
+    if failover.gossip.head is not None:
+        with suppress(MeshError):  # its signer has been replaced
+            seen.append(verify_journal_head(failover, failover.gossip.head))
+    ledger = failover.ledger
+    # What is missing from the terms before the last one belongs to an earlier gap.
+    terms = (one.term for one in ledger.list_promotion_timestamps() if one.term < ledger.term)
+    last_term = max(terms, default=0)
+    heads = (gaps.Head(one.term, one.sequence, one.hash) for one in seen if one.term >= last_term)
+    try:
+        return max((head for head in heads if is_missing(ledger, head)), default=None)
+    except LedgerDamagedError:
+        return None  # a damaged archive must not prevent a promotion
+
+
+def list_newer_copies(node: NodeState) -> list[tuple[str, HeldCopy]]:
+    """Return the members' copies of a backup that have rows that this journal lacks."""
+    return [
+        (host, copy)
+        for host, copies in sorted(held_copies.list_held(node).items())
+        for copy in copies
+        if copy.head_hash
+        and is_missing(node.ledger, gaps.Head(copy.term, copy.sequence, copy.head_hash))
+    ]
+
+
+def open_for_takeover(failover: FailoverState, batch: Batch) -> None:
+    """Open a gap if the promotion just journaled has lost rows, or if no third host can tell."""
+    succession = former_primaries.list_successions(failover.ledger)[-1]
+    if not succession.is_failure:
+        return
+    if head := find_missing_head(failover):
+        gaps.open_once(failover.ledger, batch, succession, describe_head("a host", head), head)
+    elif not is_witnessed(succession.fact):
+        gaps.open_once(failover.ledger, batch, succession, "no third host witnessed the takeover")
+
+
+def open_for_revocations(
+    node: NodeState,
+    batch: Batch,
+    rule: str,
+    recovered: Sequence[str],
+    lost: str,
+    *,
+    head: gaps.Head | None = None,
+) -> None:
+    """Report the revocations that were applied again, as the gap of the last unplanned promotion.
+
+    This replaces an open record of that gap that lists none.
     """
+    ledger = node.ledger
     kept = abbreviate_list(recovered, ITEMS_LISTED_MAX)
     if len(recovered) > ITEMS_LISTED_MAX:
         kept += " (see certmesh audit show)"
     review_id = hashlib.sha256(f"{rule} {ledger.head.hash}".encode()).hexdigest()[:32]
     kept, lost = truncate(kept, TEXT_LENGTH_MAX), truncate(lost, TEXT_LENGTH_MAX)
-    batch.append(MergeConflict(review_id, rule, host, kept, lost), ACTOR)
+    record = MergeConflict(review_id, rule, node.host, kept, lost)
+    if unplanned := [one for one in former_primaries.list_successions(ledger) if one.is_unplanned]:
+        gap = gaps.build_record(ledger, unplanned[-1], lost, head)
+        record = replace(record, kept_side=gap.kept_side, lost_side=gap.lost_side)
+        if not ledger.has_review(gap.review_id):
+            record = replace(record, review_id=gap.review_id)
+        for earlier in ledger.reviews(1, match=gap.review_id):
+            if earlier.rule == GAP_RULE:
+                batch.append(MergeConflictReviewed(earlier.review_id), GAP_ACTOR)
+                record = replace(record, lost_side=earlier.lost_side)
+    batch.append(record, ACTOR)
 
 
-def describe_revocations(
-    rule: str, host: str, recovered: str, lost: str
-) -> tuple[str, tuple[str, ...]]:
+def describe(ledger: Ledger, row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
     """Return the summary and advice that `certmesh review` shows for lost journal entries."""
-    if rule == ROLLBACK_RULE:
-        summary = f"{host} was rolled back to an earlier state, as by a snapshot ({lost})"
+    if row.rule == ROLLBACK_RULE:
+        parts = [
+            f"{row.subject} was rolled back to an earlier state, as by a snapshot ({row.lost})"
+        ]
+    elif row.rule == GAP_RULE:
+        parts = [row.lost]
     else:
-        summary = f"other hosts knew of revocations that {host} had lost ({lost})"
-    summary += f"; revoked again: {recovered}" if recovered else "; no revocation was missing"
-    return truncate(summary, SUMMARY_LENGTH_MAX), (_REPEAT_CHANGES, _REVOKE_UNLISTED)
+        parts = [f"other hosts knew of revocations that {row.subject} had lost ({row.lost})"]
+    actions = [_REPEAT_CHANGES, _REVOKE_UNLISTED]
+    if row.kept_side and row.lost_side:
+        gap = gaps.Gap(row, row.kept_side, row.lost_side)
+        start = f"between {format_rfc3339(gap.start.at)} and" if gap.start.at else "before"
+        parts.append(
+            f"changes made on {gap.start.by} {start} {format_rfc3339(gap.end.at)} may be missing"
+        )
+        if host := gaps.find_awaited_host(ledger, gap):
+            wait = f"start {host}, which returns them; only if it is gone for good, continue with"
+            actions.insert(0, f"{wait}: certmesh standby remove {host}")
+    if row.rule != GAP_RULE:
+        parts.append(f"revoked again: {row.kept}" if row.kept else "no revocation was missing")
+    return truncate("; ".join(parts), SUMMARY_LENGTH_MAX), tuple(actions)
+
+
+def iter_copy_advice(node: NodeState, row: ConflictReviewRow) -> Iterator[str]:
+    """Name the copies that were made during a gap."""
+    if row.rule not in GAP_RULES or not (row.lost_side and row.kept_side):
+        return
+    for host, copy in list_newer_copies(node)[:ITEMS_LISTED_MAX]:
+        if copy.created_at >= row.lost_side.at:
+            yield (
+                f"{host} has a newer copy, from {format_rfc3339(copy.created_at)}; restoring it "
+                "brings its changes back, but discards those made after the gap; the file is "
+                + truncate(copy.path, TEXT_LENGTH_MAX)
+            )

@@ -15,7 +15,7 @@ from broker.election.election import Election
 from broker.election.inputs import PeerObservation
 from broker.election.lease_election import LeasedElection, LeaseStatus
 from broker.errors import StorageError
-from broker.failover import member_queries, role
+from broker.failover import member_queries, recovery_reviews, role
 from broker.failover.gossip import sign_next_leader_heartbeat, store_signed_heartbeats
 from broker.failover.handover import finish_handover, has_prolonged_write_failure, start_handover
 from broker.failover.state import FailoverState
@@ -224,6 +224,8 @@ def promote_to_primary(
         failover, batch, election.complete_promotion(promotion, now_ms)
     )
     role.save_election_state_if_changed(failover, batch)
+    if failover.node.is_active_primary:
+        recovery_reviews.open_for_takeover(failover, batch)
     adopted = _apply_revocations_missing_from_journal(
         failover, batch, reported or RevocationEvidence()
     )

@@ -17,7 +17,7 @@ from broker.guests.handlers import sign_guest_csr
 from broker.guests.state import GuestState
 from broker.ledger.dashboard_grants import DashboardGrantRow, make_history_key
 from broker.ledger.rows import GuestCertificateRow
-from broker.node import former_primaries, standby_levels
+from broker.node import former_primaries, gaps, standby_levels
 from broker.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.units import UnixSeconds
 from broker.wire import dashboard as wire
@@ -126,7 +126,7 @@ def withdraw_access(
         hint = "certmesh dashboard list; to end sessions from a link: certmesh restart console"
         raise errors.NotFoundError(
             f"{subject} has no dashboard access by certificate",
-            hint=former_primaries.extend_hint(guests.node, hint),
+            hint=gaps.extend_hint(guests.ledger, hint),
         )
     if not rows and not serial:
         _repeat_withdrawal(guests, batch, request)

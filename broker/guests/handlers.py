@@ -21,7 +21,7 @@ from broker.guests.service_requests import cancel_pending
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
 from broker.ledger.rows import ACMEAccountRow, GuestRow
-from broker.node import former_primaries, service_lifetimes
+from broker.node import gaps, service_lifetimes
 from broker.node.deployments import save_changed_reports
 from broker.pki.operator_csr import parse_operator_csr
 from broker.policy.names import canonicalize_sans
@@ -66,7 +66,7 @@ def get_guest(
     guests.node.require_key_holder_role()
     guest = lookup.find(guests.ledger, request.label)
     if guest is None:
-        raise _build_guest_not_found_error(guests, request.label, caller.now)
+        raise _build_guest_not_found_error(guests, request.label)
     certificates = guests.ledger.guest_certificates(guest.guest_id, CERTIFICATES_MAX)
     return wire.GuestView(
         guest=build_guest_list_entry(guests, guest, caller.now),
@@ -86,15 +86,15 @@ def get_guest(
             for row in guests.ledger.list_acme_accounts_of_guest(guest.guest_id, CLIENTS_MAX)
         ),
         probes=describe_guest_probe_statuses(guests, guest, caller.now),
-        restored_at=lost_history.find_recent_restore(guests.node, caller.now),
+        restored_at=gaps.find_open(guests.ledger).restored_at,
         follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
     )
 
 
-def _build_guest_not_found_error(guests: GuestState, label: str, now: int) -> NotFoundError:
+def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:
     error = lookup.build_not_found_error(label)
-    hint = former_primaries.extend_hint(guests.node, error.hint)
-    return NotFoundError(error.detail, hint=lost_history.extend_hint(guests.node, hint, label, now))
+    hint = gaps.extend_hint(guests.ledger, error.hint)
+    return NotFoundError(error.detail, hint=lost_history.extend_hint(guests.node, hint, label))
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -262,7 +262,7 @@ def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) ->
     node, name = guests.node, request.label
     if guests.ledger.member_by_host(name):
         raise NotFoundError(f"{name} is a host, not a device", hint=f"certmesh host revoke {name}")
-    at = lost_history.find_recent_loss(node, batch.now)
+    at = lost_history.find_last_loss(node)
     known = guests.ledger.find_active_guest_by_label(name)
     if known is not None and (at is None or known.created_at < at):
         raise ConflictError(f"the CA has not lost {name}", hint="repeat this without --force")
@@ -273,7 +273,7 @@ def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) ->
         or not lost_history.is_possible_name(name)
         or at is None
     ):
-        raise _build_guest_not_found_error(guests, name, batch.now)
+        raise _build_guest_not_found_error(guests, name)
     if not lost_history.revoke_name(node, batch, name, request.reason, request.operator, at):
         raise NotFoundError(f"{name} is already revoked", already=True)
     return Ack()

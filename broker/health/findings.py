@@ -265,22 +265,9 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
             ProblemCode.STANDBY_LAGGING,
             f"this standby is {lag} journal entries behind: certmesh standby sync",
         )
-    restore = health.failover.restored
     for witness in (
         health.audit.witnesses.list_confirmed_mismatches() if node.role == "primary" else ()
     ):
-        if restore is not None and restore.was_head_lost_in_restore(witness.head):
-            continue  # the review of the rollback says so
-        if (former := witness.head.primary) in former_primaries.list_absent(node):
-            yield Finding(
-                ProblemCode.AUDIT_WITNESS_MISMATCH,
-                f"{witness.host} has seen changes that the former primary {former} did not "
-                "replicate, and this host lacks them",
-                witness.host,
-                remedy=f"start {former}; if it is gone, repeat those changes and revoke the "
-                f"certificates that it issued last, then: certmesh standby remove {former}",
-            )
-            continue
         yield Problem(
             ProblemCode.AUDIT_WITNESS_MISMATCH,
             f"{witness.host} recorded audit log entry {witness.head.sequence}, which is missing or "

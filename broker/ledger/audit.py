@@ -10,17 +10,23 @@ from broker.ledger.sql_common import decode_and_unwrap_record
 from broker.ledger.sqlite.archive import SQLiteJournalArchive
 from broker.ledger.sqlite.file import read_snapshot
 from broker.wire.facts import JournalHeadMismatchDetected
+from broker.wire.facts_failover import GAP_ACTOR
 
 MISMATCH_ROWS_MAX = 1000
-_SELECT_MISMATCHES = """SELECT payload FROM journal WHERE event = 'audit.broken'
+_SELECT_MISMATCHES = """SELECT payload, actor FROM journal WHERE event = 'audit.broken'
     ORDER BY sequence DESC LIMIT ?"""
 
 
 class AuditReport(msgspec.Struct, frozen=True):
-    """Result of hash chain verification. `broken` lists hosts that ever reported a mismatch."""
+    """Result of hash chain verification.
+
+    `broken` lists the hosts that ever reported a mismatch, and `in_gaps` those whose reports are
+    covered by a gap record instead.
+    """
 
     chain: ChainVerificationResult
     broken: tuple[str, ...]
+    in_gaps: tuple[str, ...] = ()
 
 
 def verify_ledger_file_hash_chain(path: Path) -> AuditReport:
@@ -44,6 +50,8 @@ def verify_journal_hash_chain(
     rows = connection.execute(_SELECT_MISMATCHES, (MISMATCH_ROWS_MAX,)).fetchall()
     if chain.first_bad is not None:
         return AuditReport(chain, ())  # rows of a broken chain are not evidence
-    facts = (decode_and_unwrap_record(payload) for (payload,) in rows)
-    hosts = {fact.host for fact in facts if isinstance(fact, JournalHeadMismatchDetected)}
-    return AuditReport(chain, tuple(sorted(hosts)))
+    hosts, in_gaps = set[str](), set[str]()
+    for payload, actor in rows:
+        if isinstance(fact := decode_and_unwrap_record(payload), JournalHeadMismatchDetected):
+            (in_gaps if actor == GAP_ACTOR else hosts).add(fact.host)
+    return AuditReport(chain, tuple(sorted(hosts)), tuple(sorted(in_gaps)))

@@ -40,6 +40,22 @@ class JournalQueries(Store):
         row = self.get_row_at_sequence(sequence)
         return "" if row is None else row.hash.hex()
 
+    def get_time_before(self, sequence: int) -> int:
+        """Return the time of the last unarchived row before `sequence`, or 0."""
+        statement = "SELECT at FROM journal WHERE sequence < ? ORDER BY sequence DESC LIMIT 1"
+        row = self._fetch_one(statement, (sequence,))
+        return int(row[0]) if row else 0
+
+    def skip_backup_rows(self, sequence: int) -> int:
+        """Return the last sequence number, up to `sequence`, whose row does not record a backup.
+
+        No backup contains its own row, so a host that saw it would take every restore for a loss.
+        """
+        statement = "SELECT 1 FROM journal WHERE sequence = ? AND event = 'backup.created'"
+        while self._fetch_one(statement, (sequence,)):
+            sequence -= 1
+        return sequence
+
     def list_audit_rows(self, after: int, limit: int) -> list[JournalRow]:
         """Return up to `limit` rows after `after`, or the last `limit` if `after` is negative."""
         start = after if after >= 0 else max(0, self._fetch_int(_NEWEST) - limit)

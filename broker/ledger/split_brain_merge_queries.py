@@ -16,6 +16,7 @@ from broker.ledger.shared_settings import BACKUP_COPIES_KEY
 from broker.ledger.sql_common import decode_and_unwrap_record, decode_record_with_timestamp
 from broker.wire import facts
 from broker.wire.facts import AnyFact, RecordOrigin
+from broker.wire.facts_failover import GAP_ACTOR
 from broker.wire.login import LoginConfig
 from broker.wire.stamp import LogicalTimestamp, StampedFact
 
@@ -57,6 +58,8 @@ _HISTORY = """SELECT sequence FROM holder_changes WHERE holder_id = ?1
 _ISSUANCE = "SELECT sequence, account_id FROM guest_certificates WHERE serial = ?"
 _TOKEN_CHANGES = """SELECT sequence FROM tokens UNION
     SELECT sequence FROM journal WHERE event IN ('token.revoked', 'merge.adopted') AND actor <> ?"""
+_MISMATCHES = """SELECT payload FROM journal
+    WHERE event = 'audit.broken' AND sequence > ? AND actor <> ? LIMIT 1000"""
 _OPEN_COUNT = "SELECT count(*) FROM reviews INDEXED BY reviews_open WHERE open = 1"
 
 
@@ -116,6 +119,12 @@ class MergeQueries(JournalQueries):
         """
         rows = self._fetch_all(_OPEN_REVIEWS, (after, term, match, match, limit))
         return [_to_conflict_review_row(row) for row in rows]
+
+    def list_mismatches_outside_gaps(self, after: int) -> list[facts.JournalHeadMismatchDetected]:
+        """Return the reports of missing rows, after row `after`, that no gap record covers."""
+        rows = self._fetch_all(_MISMATCHES, (after, GAP_ACTOR))
+        records = (decode_and_unwrap_record(payload) for (payload,) in rows)
+        return [one for one in records if isinstance(one, facts.JournalHeadMismatchDetected)]
 
     def list_promotion_timestamps(self) -> list[LogicalTimestamp]:
         """Return the logical timestamps of all promotions."""

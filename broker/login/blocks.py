@@ -12,6 +12,7 @@ from broker.errors import ConflictError, ForbiddenError, NotFoundError, Withheld
 from broker.ledger.ledger import Ledger
 from broker.ledger.login import BlockRow
 from broker.login import logic, sign_in
+from broker.node import gaps
 from broker.roster.state import RosterState
 from broker.ssh import authority, revocation
 from broker.wire import login as wire
@@ -48,9 +49,7 @@ def block_person(
             batch.publish(WorkAvailable(Service.RENEWAL))
     hosts = revocation.check_hosts(roster, caller, is_pending=request.dry_run and changed)
     keys = ledger.list_ssh_user_certificates(labels[0])
-    restored_at = roster.node.restored_at()
-    if restored_at is not None and restored_at + wire.LIFETIME_S_MAX < caller.now:
-        restored_at = None  # every certificate that was lost then has expired
+    restored_at = gaps.find_open(ledger).restored_at
     return wire.PersonBlockAnswer(
         labels[0],
         changed=changed,

@@ -1,29 +1,82 @@
-"""Former primaries may have granted access that this one learns of only when they return."""
+"""How each primary's term ended, and which former primaries have not returned their rows since."""
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
+from broker.core.batch import Batch
 from broker.election.election import CAUSE_OPERATOR, CAUSE_SILENCE, PLANNED_EVIDENCE
+from broker.ledger.ledger import Ledger
 from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.node.state import NodeState
-from broker.policy.renewal_schedule import GUEST_LIFETIME_S_MAX
 from broker.units import UnixSeconds
 from broker.wire.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
+from broker.wire.facts_failover import RECOVERY_CAUSES
+from broker.wire.stamp import LogicalTimestamp
+
+LOCAL_FOLLOWED = "followed:{}"
+"""By member ID, the last term in which a former primary replicated from this node."""
+
+
+class Succession(NamedTuple):
+    """A promotion. `is_failure` says that `former_id` had its own ledger and did not hand over."""
+
+    stamp: LogicalTimestamp
+    fact: FailoverPromoted
+    former_id: str
+    is_failure: bool
+
+    @property
+    def is_unplanned(self) -> bool:
+        return self.is_failure or self.fact.cause in RECOVERY_CAUSES
+
+
+def list_successions(ledger: Ledger) -> list[Succession]:
+    """Return every promotion, oldest first."""
+    successions = []
+    former_id = ledger.get_first_member_id() or ""
+    for stamp, fact in ledger.list_promotions():
+        if isinstance(fact, FailoverPromoted):
+            is_abrupt = fact.cause == CAUSE_SILENCE or is_forced(fact)
+            is_failure = is_abrupt and former_id != fact.member_id and not ledger.is_shared
+            successions.append(Succession(stamp, fact, former_id, is_failure))
+            former_id = fact.member_id
+    return successions
+
+
+def has_returned(ledger: Ledger, member_id: str, term: int) -> bool:
+    """Return whether a former primary has followed this node, or led, in `term` or a later one."""
+    followed = int(ledger.get_local_value(LOCAL_FOLLOWED.format(member_id)) or 0)
+    return max(followed, ledger.get_last_term_as_primary(member_id)) >= term
 
 
 def list_absent(node: NodeState) -> list[str]:
     """On the primary, return the former ones that have fetched nothing from its term."""
-    ledger, followers = node.ledger, node.followers
+    ledger = node.ledger
     if ledger.is_shared or not node.is_active_primary:
         return []
-    promotions = ledger.list_promotion_timestamps()
-    term_start = max((one.sequence for one in promotions if one.term == ledger.term), default=0)
     return [
         row.host
         for row in ledger.list_ca_key_holders()
         if row.host != node.host
         and ledger.get_last_term_as_primary(row.member_id)
-        and (followers is None or followers.get_durable_sequence(row.host) < term_start)
+        and not has_returned(ledger, row.member_id, ledger.term)
     ]
+
+
+def record_returns(node: NodeState, batch: Batch) -> None:
+    """Store which former primaries have caught up, because `node.followers` ends at a restart."""
+    ledger = node.ledger
+    for host in list_absent(node):
+        sequence = node.followers.get_durable_sequence(host) if node.followers else 0
+        member = ledger.member_by_host(host)
+        if sequence and member and sequence >= _get_term_start(ledger):
+            key = LOCAL_FOLLOWED.format(member.member_id)
+            batch.set_node_local_value(key, str(ledger.term).encode())
+
+
+def _get_term_start(ledger: Ledger) -> int:
+    promotions = ledger.list_promotion_timestamps()
+    return max((one.sequence for one in promotions if one.term == ledger.term), default=0)
 
 
 def is_forced(fact: FailoverPromoted) -> bool:
@@ -31,23 +84,12 @@ def is_forced(fact: FailoverPromoted) -> bool:
     return fact.cause == CAUSE_OPERATOR and not fact.evidence.startswith(PLANNED_EVIDENCE)
 
 
-def find_unmerged_failure(node: NodeState, now: int) -> UnixSeconds | None:
-    """Return when a primary last failed that is no longer a key holder, and so cannot merge.
-
-    Return None if every certificate that it may have left unreplicated has expired.
-    """
-    ledger, lost_at = node.ledger, None
+def find_unmerged_failure(ledger: Ledger) -> UnixSeconds | None:
+    """Return when a primary last failed that is no longer a key holder, and so cannot merge."""
     holders = {row.member_id for row in ledger.list_ca_key_holders()}
-    former = ledger.get_first_member_id()
-    for stamp, fact in () if ledger.is_shared else ledger.list_promotions():
-        if isinstance(fact, FailoverPromoted):
-            has_failed = former != fact.member_id and (
-                fact.cause == CAUSE_SILENCE or is_forced(fact)
-            )
-            if has_failed and former not in holders and now <= stamp.at + GUEST_LIFETIME_S_MAX:
-                lost_at = UnixSeconds(stamp.at)
-            former = fact.member_id
-    return lost_at
+    failures = (one for one in list_successions(ledger) if one.is_failure)
+    times = (UnixSeconds(one.stamp.at) for one in failures if one.former_id not in holders)
+    return max(times, default=None)
 
 
 def must_repeat(node: NodeState, history: Iterable[HistoryRecord]) -> bool:
@@ -57,13 +99,3 @@ def must_repeat(node: NodeState, history: Iterable[HistoryRecord]) -> bool:
         and one.stamp.term == node.ledger.term
         for one in history
     )
-
-
-def extend_hint(node: NodeState, hint: str) -> str:
-    """Complete the hint for a name that this primary does not know."""
-    if hosts := list_absent(node):
-        hint += (
-            f"; if the former primary {hosts[0]} granted it but did not replicate it, repeat this "
-            "command when that host is back"
-        )
-    return hint

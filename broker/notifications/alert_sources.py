@@ -21,7 +21,7 @@ from broker.notifications.state import NotificationState
 from broker.replication.reviews import describe_merge_conflict_review
 from broker.units import UnixSeconds
 from broker.wire.facts import ACMEAccountBoundToGuest, InviteUsed
-from broker.wire.facts_failover import RECOVERY_RULES, RESTORED_SERVICE_RULE, THEFT_RULES
+from broker.wire.facts_failover import GAP_RULE, RECOVERY_RULES, RESTORED_SERVICE_RULE, THEFT_RULES
 from broker.wire.notifications import NoticeEvent
 
 ACCOUNT_EVENT: NoticeEvent = "guest.registered"
@@ -94,7 +94,7 @@ def record_merge_conflict_alerts(
     if not rows:
         return
     for row in rows:
-        if row.rule in {RESTORED_SERVICE_RULE, *THEFT_RULES}:
+        if row.rule in {GAP_RULE, RESTORED_SERVICE_RULE, *THEFT_RULES}:
             continue  # one status problem covers all of these
         event: NoticeEvent = (
             "revocation.recovered" if row.rule in RECOVERY_RULES else "merge.review"
@@ -102,7 +102,7 @@ def record_merge_conflict_alerts(
         if not outbox.is_event_enabled(notifications, event):
             continue
         review = describe_merge_conflict_review(ledger, row)
-        losing_host = review.lost_side.host if review.lost_side is not None else ""
+        losing_host = review.lost_side.host if review.lost_side and event == "merge.review" else ""
         detail = sanitize_line(
             review.said or f"kept {review.kept}; lost {review.lost}", DETAIL_LENGTH_MAX
         )

@@ -7,7 +7,7 @@ from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
 from broker.ledger.notifications import AlertRow
-from broker.node import former_primaries
+from broker.node import former_primaries, gaps
 from broker.notifications import (
     alert_sources,
     deduplication,
@@ -146,12 +146,9 @@ def _record_promotion_alert(
         detail += f" No standby is available until {previous} is back."
     is_forced = former_primaries.is_forced(fact) and not notifications.ledger.is_shared
     if is_forced:
-        detail = (
-            f"An operator made {fact.host} the primary. {previous} did not hand over, so its last "
-            "changes may be missing."
-        )
-    if is_forced or (fact.cause == "silence" and not notifications.ledger.is_shared):
-        detail += " Repeat any revocation that was made shortly before."
+        detail = f"An operator made {fact.host} the primary. {previous} did not hand over."
+    if any(gap.review.sequence > sequence for gap in gaps.list_open(notifications.ledger)):
+        detail += " The last changes may be missing: see certmesh review list."
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."
     is_planned = fact.cause in alerts.PLANNED_CAUSES and not is_forced

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -9,6 +11,7 @@ from broker.errors import NotFoundError
 from broker.failover import recovery_reviews, restored_services
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import ConflictReviewRow
+from broker.node import gaps
 from broker.replication import service_reviews, theft_reviews
 from broker.replication.logic.conflict_messages import describe_conflict, parse_legacy_conflict_side
 from broker.replication.state import ReplicationState
@@ -17,8 +20,9 @@ from broker.wire import failover
 from broker.wire.base import Ack
 from broker.wire.facts import ConflictSide, MergeConflictReviewed
 from broker.wire.facts_failover import (
+    GAP_RULE,
+    GAP_RULES,
     RECOVERED_RULE,
-    RECOVERY_RULES,
     RESTORED_SERVICE_RULE,
     ROLLBACK_RULE,
     THEFT_RULE,
@@ -40,8 +44,14 @@ def list_merge_conflict_reviews(
     """Return the open reviews, oldest first."""
     replication.node.require_key_holder_role()
     rows = replication.ledger.reviews(max(1, min(request.limit, REVIEWS_MAX)), match=request.match)
-    lines = tuple(describe_merge_conflict_review(replication.ledger, row) for row in rows)
-    return failover.MergeConflictListView(lines, replication.ledger.count_open_conflict_reviews())
+    lines = []
+    for row in rows:
+        line = describe_merge_conflict_review(replication.ledger, row)
+        copies = recovery_reviews.iter_copy_advice(replication.node, row)
+        lines.append(replace(line, todo=(*copies, *line.todo)))
+    return failover.MergeConflictListView(
+        tuple(lines), replication.ledger.count_open_conflict_reviews()
+    )
 
 
 def describe_merge_conflict_review(
@@ -50,10 +60,8 @@ def describe_merge_conflict_review(
     """Describe a split-brain conflict for review, with current host names and addresses."""
     kept = _build_conflict_side_view(ledger, row.kept_side or parse_legacy_conflict_side(row.kept))
     lost = _build_conflict_side_view(ledger, row.lost_side or parse_legacy_conflict_side(row.lost))
-    if row.rule in RECOVERY_RULES:
-        summary, actions = recovery_reviews.describe_revocations(
-            row.rule, row.subject, row.kept, row.lost
-        )
+    if row.rule in GAP_RULES:
+        summary, actions = recovery_reviews.describe(ledger, row)
         actions = (*theft_reviews.iter_lost_report_advice(ledger), *actions)
     elif row.rule in THEFT_RULES:
         summary, actions = theft_reviews.describe(row)
@@ -85,9 +93,18 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
     elif RECOVERED_RULE in rules:
         yield Problem(
             ProblemCode.REVIEW_RECOVERED_REVOCATIONS,
-            "lost revocations were recovered from other hosts: certmesh review list",
+            "lost revocations were recovered from other hosts, but other changes may be lost: "
+            "certmesh review list",
         )
-    others = len(services) + sum(rule in RECOVERY_RULES | THEFT_RULES for rule in rules)
+    elif GAP_RULE in rules:
+        hosts = gaps.find_open(ledger).unmerged
+        until = f" until the former primary {hosts[0]} returns" if hosts else ""
+        yield Problem(
+            ProblemCode.REVIEW_GAP,
+            f"the CA's records may have a gap{until}: certmesh review list",
+            hosts[0] if hosts else "",
+        )
+    others = len(services) + sum(rule in GAP_RULES | THEFT_RULES for rule in rules)
     if conflicts := conflicts - others:
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
         yield Problem(

@@ -322,7 +322,7 @@ def prepare_heartbeat(
         term=node.term,
         gossip=build_outgoing_gossip(roster.failover, caller.now_ms, caller.now),
         trusts=trust.get_locally_trusted_root_fingerprints(roster.authority),
-        witness=journal_head_witness.get_newest_seen_journal_head(roster.audit),
+        witness=journal_head_witness.pick_head_to_report(roster.audit),
         bundle_term=view.bundle.head.term if view.bundle else 0,
         next_key=next_ca_pin_if_held(roster.authority),
         holder_key=machine_key.get_for_heartbeat(roster.authority),
@@ -394,6 +394,7 @@ def handle_heartbeat_reply(
     deployments.record_copy_held_by(node, batch, request.host, answer.deployments)
     leader = node.get_remote_primary_endpoint()
     if leader is not None and leader.host == request.host:
+        journal_head_witness.mark_head_reported(roster.audit)
         _record_standby_nomination(roster, batch, offered=answer.nominated)
         view.renew_at = answer.renew_at or view.renew_at
         view.original_address = answer.twin

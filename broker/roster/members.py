@@ -14,7 +14,7 @@ from broker.core.handler import handler
 from broker.errors import ConflictError, NotFoundError
 from broker.ledger.roster_queries import NEVER
 from broker.ledger.rows import CertificateRow, MemberRow
-from broker.node import peer_auth
+from broker.node import gaps, peer_auth
 from broker.node.deployments import save_changed_reports
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.replication import key_custody, theft_reviews
@@ -182,7 +182,7 @@ def get_member(
 ) -> wire.MemberView:
     """Return one member with its certificates."""
     roster.node.require_key_holder_role()
-    member = _get_member_by_host_or_raise(roster, request.host, caller.now)
+    member = _get_member_by_host_or_raise(roster, request.host)
     certificates = roster.ledger.list_member_certificates(member.member_id, 50)
     current = next((c for c in certificates if c.serial == member.current_serial), None)
     invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
@@ -216,7 +216,7 @@ def get_revocation_status(
         ConflictError: The member is not revoked.
     """
     roster.node.require_active_primary_role()
-    member = _get_member_by_host_or_raise(roster, request.host, caller.now)
+    member = _get_member_by_host_or_raise(roster, request.host)
     if member.state != "revoked":
         raise ConflictError(
             f"{member.host} is not revoked", hint=f"certmesh host revoke {member.host}"
@@ -233,7 +233,7 @@ def revoke_member(
     reason = request.reason
     if request.stolen and not is_theft(reason):
         reason = f"{THEFT_REASON}: {reason}"[:TEXT_LENGTH_MAX].removesuffix(": ")
-    member = _get_member_to_revoke(roster, request, caller.now)
+    member = _get_member_to_revoke(roster, request)
     used: unrecorded.Expiries = {}
     is_new = member.state != "revoked"
     if is_new and not request.dry_run:
@@ -251,7 +251,7 @@ def revoke_member(
     return _build_revocation_report(roster, caller, member)
 
 
-def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember, now: int) -> MemberRow:
+def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember) -> MemberRow:
     if request.replaced:
         if (former := _find_replaced_key_holder(roster, request.host)) is None:
             raise NotFoundError(
@@ -259,7 +259,7 @@ def _get_member_to_revoke(roster: RosterState, request: wire.RevokeMember, now: 
                 hint="check the name: certmesh host list",
             )
         return former
-    member = _get_member_by_host_or_raise(roster, request.host, now)
+    member = _get_member_by_host_or_raise(roster, request.host)
     if member.member_id == (roster.node.membership.member_id if roster.node.membership else ""):
         hint = (
             f"hand over first: certmesh standby step-down, on {member.host}; or destroy the "
@@ -294,12 +294,8 @@ def _build_revocation_report(
     standbys, durable = count_live_and_caught_up_standbys(
         roster.replication, sequence, caller.now_ms
     )
-    restored_at, mesh = roster.node.restored_at(), roster.node.require_key_holder_role()
-    may_lack_serials = (
-        restored_at is not None
-        and member.joined_at <= restored_at
-        and caller.now <= restored_at + mesh.policy.leaf_lifetime_s
-    )
+    restored_at = gaps.find_open(roster.ledger).restored_at
+    may_lack_serials = restored_at is not None and member.joined_at <= restored_at
     ssh_keys, unproven_ssh_keys = _list_ssh_host_keys(roster, member)
     invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
     is_open = invite is not None and not invite.is_revoked and invite.expires_at > caller.now
@@ -345,10 +341,10 @@ def _list_ssh_host_keys(
     )
 
 
-def _get_member_by_host_or_raise(roster: RosterState, host: str, now: int) -> MemberRow:
+def _get_member_by_host_or_raise(roster: RosterState, host: str) -> MemberRow:
     member = roster.ledger.member_by_host(host) or roster.ledger.find_latest_member_by_host(host)
     if member is None:
-        hint = lost_history.extend_hint(roster.node, "certmesh host list", host, now)
+        hint = lost_history.extend_hint(roster.node, "certmesh host list", host)
         if (guest := roster.ledger.find_active_guest_by_label(host)) is not None:
             show = guest_text.format_command(roster.ledger, guest, "show")
             revoke = guest_text.format_command(roster.ledger, guest, "revoke")

@@ -11,13 +11,13 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.ledger.ledger import Ledger
+from broker.node import gaps
 from broker.node.logic.revocations import get_list_limit
 from broker.node.standby_levels import require_replicable
 from broker.pki.ssh_identities import choose_last_revoked_serial
 from broker.roster.members import HOSTS_MAX
 from broker.roster.state import RosterState
 from broker.ssh import authority, enforcement
-from broker.units import UnixSeconds
 from broker.wire import ssh as wire
 from broker.wire.events import WorkAvailable
 from broker.wire.facts_ssh import SSHLabelRevoked, SSHRevoked
@@ -42,7 +42,7 @@ def revoke_ssh_user(
         StandbyTooOldError: A standby could not replicate any of it.
     """
     roster.node.require_active_primary_role()
-    ledger, keys = roster.ledger, _find_keys_to_revoke(roster, request, caller.now)
+    ledger, keys = roster.ledger, _find_keys_to_revoke(roster, request)
     usage: SSHUsage = "host" if request.host_key else "user"
     wanted: list[SSHRevoked | SSHLabelRevoked] = []
     if new := tuple(key for key in keys if not ledger.is_ssh_key_revoked(usage, key)):
@@ -88,7 +88,7 @@ def revoke_ssh_user(
             and not any(isinstance(record, SSHLabelRevoked) for record in blocked)
         ),
         obstacle="; ".join(f"{error.detail}; {error.hint}" for error in obstacles)[:1024],
-        restored_at=_get_recent_restore(roster, caller.now) if request.label else None,
+        restored_at=gaps.find_open(roster.ledger).restored_at if request.label else None,
     )
 
 
@@ -121,9 +121,7 @@ def plan_label_revocation(
     return SSHLabelRevoked(label, serial, reason)
 
 
-def _find_keys_to_revoke(
-    roster: RosterState, request: wire.RevokeSSHUser, now: int
-) -> tuple[str, ...]:
+def _find_keys_to_revoke(roster: RosterState, request: wire.RevokeSSHUser) -> tuple[str, ...]:
     ledger, label = roster.ledger, request.label
     if bool(label) == bool(request.key_hash) or (label and request.host_key):
         raise MalformedMessageError("specify either a label or a key")
@@ -141,7 +139,7 @@ def _find_keys_to_revoke(
         raise NotFoundError(
             missing, hint=f"to revoke the host and its keys: certmesh host revoke {label}"
         )
-    if _get_recent_restore(roster, now) is None:
+    if gaps.find_open(ledger).restored_at is None:
         raise NotFoundError(
             missing,
             hint=f"see certmesh ssh list; if a lost primary signed it: certmesh ssh revoke "
@@ -161,12 +159,6 @@ def _reject_ca_key(ledger: Ledger, key_hash: str) -> None:
 def _name_key(ledger: Ledger, usage: SSHUsage, key_hash: str) -> str:
     known = ledger.list_ssh_certificates_of_holder(key_hash) if usage == "user" else ()
     return known[-1].label if known else format_fingerprint(key_hash)
-
-
-def _get_recent_restore(roster: RosterState, now: int) -> UnixSeconds | None:
-    """Return when the ledger was restored or rolled back, if a lost certificate may be valid."""
-    at = roster.node.restored_at()
-    return at if at is not None and now <= at + wire.USER_LIFETIME_S_MAX else None
 
 
 def _list_enforced_keys(ledger: Ledger, usage: SSHUsage) -> list[str]:

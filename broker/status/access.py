@@ -6,7 +6,7 @@ import string
 from collections.abc import Iterator
 from itertools import combinations_with_replacement, islice
 
-from broker.authority import guest_text, lost_history
+from broker.authority import guest_text
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -15,7 +15,7 @@ from broker.guests import lookup
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import GuestRow
 from broker.login import blocks, logic
-from broker.node import former_primaries
+from broker.node import gaps
 from broker.roster import sessions
 from broker.roster.state import RosterState
 from broker.ssh.health import is_ssh_in_use
@@ -52,18 +52,18 @@ def list_access(
         for one in _iter_access(roster, name, caller)
         if name in names or not _is_server(roster.ledger, one)
     )
-    unmerged = tuple(former_primaries.list_absent(roster.node))
+    gap = gaps.find_open(roster.ledger)
     people = {label for name in names for label in _list_people(roster.ledger, name)}
     blocked = sorted(people - {one.name for one in found if one.what == "person"})
     return wire.AccessView(
         tuple(found)[:ENTRIES_MAX],
-        unmerged,
+        gap.unmerged,
         searched,
         tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
         has_sign_in=roster.ledger.get_login_config() is not None,
         has_ssh=is_ssh_in_use(roster.node),
-        restored_at=lost_history.find_recent_restore(roster.node, caller.now),
-        primary_lost_at=former_primaries.find_unmerged_failure(roster.node, caller.now),
+        restored_at=gap.restored_at,
+        primary_lost_at=gap.primary_lost_at,
     )
 
 

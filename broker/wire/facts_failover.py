@@ -111,6 +111,11 @@ RECOVERY_RULES = frozenset({ROLLBACK_RULE, RECOVERED_RULE})
 
 `kept` then lists the revocations that were recovered, and `lost` describes the gap.
 """
+GAP_RULE = "gap"
+GAP_RULES = RECOVERY_RULES | {GAP_RULE}
+"""Values of `MergeConflict.rule` for a gap; see `broker.node.gaps`."""
+GAP_ACTOR = "gap-check"
+"""The actor of the rows that open a gap, record its evidence, or close it automatically."""
 RESTORED_SERVICE_RULE = "restored-service"
 """The `MergeConflict.rule` for a service that was revoked because its host was restored.
 

@@ -379,6 +379,8 @@ class ProblemCode(StrEnum):
     RESTORE_SUPERSEDED = "restore.superseded"
     """A restored node found a newer primary."""
 
+    REVIEW_GAP = "review.gap"
+    """A restore or a failover has lost changes, or no host can tell whether it has."""
     REVIEW_MERGE_CONFLICT = "review.merge_conflict"
     """Merge conflicts need review."""
     REVIEW_RECOVERED_REVOCATIONS = "review.recovered_revocations"

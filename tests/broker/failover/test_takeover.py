@@ -21,6 +21,7 @@ from broker.wire.base import Ack, Reply
 from broker.wire.enforcement import EnforcementView, GetEnforcement
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.failover import (
+    CloseMergeConflictReview,
     ListStandbys,
     PromoteNode,
     PromotionAnswer,
@@ -172,12 +173,12 @@ def test_member_with_a_lost_renewal_is_reported_as_lacking_revocations_until_the
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_error_about_unreplicated_rows_ends_with_their_merge_or_the_removal(
+def test_unreplicated_rows_are_one_problem_until_merged_or_reviewed(
     make_mesh: MakeMesh, *, returns: bool
 ) -> None:
     def list_errors():
         problems = birch.ask(Service.CONSOLE, GetStatus(), StatusView).problems
-        return [one.text for one in problems if one.code == "audit.witness_mismatch"]
+        return [one.text for one in problems if one.code.startswith(("audit.", "review."))]
 
     mesh = make_mesh("birch", "cedar", "dune")
     mesh.nominate_standby("birch")
@@ -188,7 +189,9 @@ def test_error_about_unreplicated_rows_ends_with_their_merge_or_the_removal(
     mesh.run(3_000)
     stop_primary_and_await_failover(mesh)
     mesh.run(30_000, until=list_errors)
-    assert "the former primary atlas did not replicate" in list_errors()[0]
+    mesh.run(16_000)
+    assert len(list_errors()) == 1
+    (review,) = birch.broker.ledger.reviews(9)
     verified = wait_for_deferred_reply(birch.broker, VerifyAudit(), AuditVerificationResult)
     assert verified.contradicted_by == ("cedar",)
     if returns:
@@ -196,7 +199,11 @@ def test_error_about_unreplicated_rows_ends_with_their_merge_or_the_removal(
         atlas.down = False
     else:
         birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Reply)
+        mesh.run(2_000)
+        birch.ask(Service.CONSOLE, CloseMergeConflictReview(review.review_id, "ann"), Ack)
     mesh.run(30_000, until=lambda: not list_errors())
+    verified = wait_for_deferred_reply(birch.broker, VerifyAudit(), AuditVerificationResult)
+    assert verified.contradicted_by == ()
 
 
 def test_standby_does_not_count_a_revoked_member_as_a_reachable_peer(

@@ -101,7 +101,7 @@ def test_failover_notification_warns_that_no_standby_remains(redundant: InProces
     assert (promoted.event, promoted.severity) == ("failover.promoted", "warning")
     assert promoted.detail.startswith("atlas stopped responding, so birch took over")
     assert "No standby is available until atlas is back." in promoted.detail
-    assert "Repeat any revocation" in promoted.detail
+    assert "may be missing" not in promoted.detail
     assert lost.event == "redundancy.lost"
     redundant["atlas"].down = False
     redundant.run(DETECTION_MS)

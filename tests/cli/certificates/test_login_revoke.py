@@ -8,7 +8,7 @@ from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
 from broker.errors import ForbiddenError, MalformedMessageError
 from broker.ledger.ssh import SSHQueries
-from broker.node import former_primaries
+from broker.node import gaps
 from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
@@ -147,12 +147,18 @@ def test_account_that_used_the_address_is_not_blocked_unasked(real_broker, certm
     assert login.block(real_broker, other, dry_run=True).changed
 
 
+def pretend_gap(monkeypatch, **cause):
+    gap = gaps.OpenGaps(**cause)
+    monkeypatch.setattr(gaps, "find_open", lambda _: gap)
+    monkeypatch.setattr(NodeState, "restored_at", lambda _: gap.restored_at)
+
+
 @pytest.mark.parametrize("group", ["login", "guest"])
 def test_device_added_since_a_restore_may_have_a_lost_namesake(
     real_broker, certmesh, monkeypatch, group
 ):
     issue(real_broker, "tablet")
-    monkeypatch.setattr(NodeState, "restored_at", lambda _: wall_clock_s() - 3_600)
+    pretend_gap(monkeypatch, restored_at=wall_clock_s() - 3_600)
     done = certmesh(group, "revoke", "tablet", "--yes")
     assert done.err.count("cert revoke FILE") == 1
     assert "all its certificates" not in done.out
@@ -164,11 +170,11 @@ def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkey
     certmesh("token", "create", "dora")
     at = wall_clock_s() - 3_600
     if loss == "restore":
-        monkeypatch.setattr(NodeState, "restored_at", lambda _: at)
+        pretend_gap(monkeypatch, restored_at=at)
     elif loss == "removed primary":
-        monkeypatch.setattr(former_primaries, "find_unmerged_failure", lambda *_: at)
+        pretend_gap(monkeypatch, primary_lost_at=at)
     elif loss:
-        monkeypatch.setattr(former_primaries, "list_absent", lambda _: ["birch"])
+        pretend_gap(monkeypatch, unmerged=("birch",))
     assert certmesh("login", "revoke", "dora", "--dry-run").status == Exit.OK
     assert not revocation.is_label_revoked(real_broker.ledger, "dora")
     done = certmesh("login", "revoke", "dora", "--yes", "--json")
@@ -185,7 +191,7 @@ def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkey
 @pytest.mark.usefixtures("real_broker")
 def test_hint_revokes_a_name_that_a_restore_lost(certmesh, monkeypatch, group):
     restored_at = wall_clock_s() - 3_600
-    monkeypatch.setattr(NodeState, "restored_at", lambda _: restored_at)
+    pretend_gap(monkeypatch, restored_at=restored_at)
     command = "device revoke tablet --force"
     assert command in certmesh(group, "revoke", "tablet", "--yes").err
     for changed in (True, False):

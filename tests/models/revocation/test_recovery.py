@@ -409,7 +409,10 @@ def test_revocation_reply_still_reports_the_restore_time_after_failover(cluster:
     grant(cluster, "guest", "phone")
     grant(cluster, "member", "dora")
     assert get_guest(cluster, "phone").restored_at is None
-    cluster.restore("atlas", take_backup(cluster["atlas"].broker))
+    backup = take_backup(cluster["atlas"].broker)
+    grant(cluster, "guest", "tablet")
+    cluster.run(3_000)
+    cluster.restore("atlas", backup)
     cluster.settle()
     cluster.nominate_standby("birch")
     cluster.settle()

@@ -38,6 +38,7 @@ class Fork:
                 mesh["atlas"].role == "standby"
                 and not ledger.count_unreplicated_entries()
                 and ledger.head == mesh["birch"].broker.ledger.head
+                and all(row.rule != "gap" for row in ledger.reviews(100))
             ),
         )
         assert_ledger_intact(self.primary.ledger)

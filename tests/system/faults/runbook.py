@@ -151,6 +151,13 @@ class RunbookRunner:
         done = self.run_command_unchecked(machine, "certmesh", *line.split(), "--json")
         return json.loads(done.stdout)
 
+    def close_gap(self, primary: str) -> None:
+        """Wait for a gap to be the only review, and close it."""
+        eventually(lambda: self.ask(primary, "review list").get("reviews"), within_s=90)
+        (review,) = self.ask(primary, "review list")["reviews"]
+        assert review["kind"] == "gap"
+        self.run(primary, "certmesh", "review", "close", review["review_id"])
+
     def wait_for_copy(self, primary: str) -> None:
         """Wait until every keeper has a backup with the latest changes."""
 

@@ -51,7 +51,13 @@ def test_restore_without_standby_keeps_later_member_revocation(
     runbook_runner.run("atlas", "certmesh", "member", "revoke", "cedar", "--yes", "--wait", "20s")
     runbook_runner.destroy_machine("atlas")
     runbook_runner.hosts["new"] = "atlas"
-    runbook_runner.run_scenario("no-standby")
+    restore, up, *checks = read_runbook_scenario_commands("no-standby")
+    runbook_runner.run_step(restore)
+    runbook_runner.run("new", *up.line.split())
+    runbook_runner.close_gap("new")
+    runbook_runner.wait_until_machine_is_healthy("new")
+    for step in checks:
+        runbook_runner.run_step(step)
     assert "revoked" in runbook_runner.run("new", "certmesh", "member", "show", "cedar")
     runbook_runner.wait_until_machine_is_healthy("birch")
 
@@ -76,6 +82,7 @@ def test_host_enrolled_after_backup_is_reported_and_can_rejoin(
     eventually(lambda: status_contains("new", "invite create cedar"), within_s=90)
     eventually(lambda: status_contains("cedar", "is rejected by the mesh"), within_s=60)
     runbook_runner.run_scenario("outside")
+    runbook_runner.close_gap("new")
     runbook_runner.wait_until_machine_is_healthy("new")
 
 

@@ -17,7 +17,7 @@ from broker.display.duration import format_age
 from broker.display.formatting import format_rfc3339, short_id
 from broker.wire import failover
 from broker.wire.facts_failover import (
-    RECOVERY_RULES,
+    GAP_RULES,
     RESTORED_SERVICE_RULE,
     THEFT_RULE,
     THEFT_RULES,
@@ -31,7 +31,7 @@ INVITE_KINDS = frozenset({"invite", "withdrawn", "overused"})
 
 @click.group(cls=CommandGroup)
 def review() -> None:
-    """Review the results of a merge, restore, rollback or theft."""
+    """Review a gap, or the results of a merge, restore or theft."""
 
 
 @review.command("list")
@@ -81,7 +81,7 @@ def show(ctx: CLIContext, *, review_id: str) -> None:
     decided = ("decided", f"{format_rfc3339(entry.at)}, journal entry {entry.sequence}")
     ctx.screen.print_label_value_pairs(
         [decided]
-        if entry.kind in {*RECOVERY_RULES, *THEFT_RULES, RESTORED_SERVICE_RULE}
+        if entry.kind in {*GAP_RULES, *THEFT_RULES, RESTORED_SERVICE_RULE}
         else [*sides, decided]
     )
     ctx.screen.line()

@@ -1,0 +1,159 @@
+"""A gap opens on evidence, or when nobody can tell, and it alone causes warnings about loss."""
+
+import pytest
+
+from broker.clock import wall_clock_s
+from broker.failover import recovery_reviews
+from broker.node import former_primaries, held_copies
+from broker.wire.backup_copies import HeldCopy
+from broker.wire.base import Ack, Reply
+from broker.wire.enforcement import AccessView, ListAccess
+from broker.wire.enrollment import EnrollmentView, SetTOTPEnrollmentOpen
+from broker.wire.failover import (
+    CloseMergeConflictReview,
+    ListMergeConflictReviews,
+    MergeConflictListView,
+    RemoveStandby,
+    StepDown,
+    StepDownAnswer,
+)
+from broker.wire.guests import RevokeGuest
+from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
+from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
+from tests.support.mesh.backup_helpers import (
+    restore_node_from_backup,
+    run_until_restored_node_is_primary,
+    take_backup,
+)
+from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+
+
+def list_reviews(node):
+    return node.ask(Service.CONSOLE, ListMergeConflictReviews(), MergeConflictListView).reviews
+
+
+def has_gap(node):
+    """Also check that the review list, the status and the revoking commands agree."""
+    count = len(list_reviews(node))
+    problems = node.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    codes = [one.code for one in problems if one.code.startswith(("review.", "audit."))]
+    assert codes == ["review.gap"] * count
+    view = node.ask(Service.CONSOLE, ListAccess("dora"), AccessView)
+    assert bool(view.unmerged or view.restored_at or view.primary_lost_at) == bool(count)
+    return bool(count)
+
+
+def change(mesh):
+    mesh["atlas"].ask(Service.CONSOLE, SetTOTPEnrollmentOpen(False, "ann"), EnrollmentView)
+
+
+def restore(mesh, backup):
+    atlas = restore_node_from_backup(mesh, backup, mesh["atlas"].broker.creation.recovery)
+    run_until_restored_node_is_primary(mesh, atlas, 600_000)
+    mesh.run(3_000)
+    return atlas
+
+
+def with_standby(mesh):
+    mesh.nominate_standby("birch")
+    mesh.run(3_000)
+    return mesh
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_restore_opens_a_gap_only_if_a_host_saw_a_change(make_mesh, is_changed):
+    mesh = make_mesh("nas", "laptop")
+    mesh.run(3_000)
+    mesh["laptop"].down = True
+    backup = take_backup(mesh["atlas"].broker)
+    if is_changed:
+        change(mesh)
+    mesh.run(3_000)
+    assert has_gap(restore(mesh, backup)) == is_changed
+
+
+def test_member_that_hears_of_the_new_term_first_still_reports_the_old_head(make_mesh):
+    mesh = make_mesh("nas", "pi")
+    mesh.run(3_000)
+    backup = take_backup(mesh["atlas"].broker)
+    mesh["pi"].down = True
+    atlas = restore(mesh, backup)
+    mesh["pi"].broker.subsystems.failover.gossip.head = atlas.broker.subsystems.failover.gossip.head
+    mesh["pi"].down = False
+    for term in (1, atlas.broker.ledger.term):
+        plan = mesh["pi"].ask(Service.HEARTBEAT, GetHeartbeatPlan(), HeartbeatPlan)
+        assert plan.witness.term == term
+        mesh.run(5_000)
+
+
+def test_newer_copy_is_named_and_does_not_reopen_a_closed_gap(make_mesh, monkeypatch):
+    mesh = make_mesh("nas")
+    mesh.run(3_000)
+    backup = take_backup(mesh["atlas"].broker)
+    change(mesh)
+    head = mesh["atlas"].broker.ledger.head
+    copy = HeldCopy("ab", wall_clock_s(), 1, head.term, head.sequence, head.hash, "", "/copy")
+    atlas = restore(mesh, backup)
+    assert not has_gap(atlas)
+    monkeypatch.setattr(held_copies, "list_held", lambda _: {"nas": (copy,)})
+    mesh.run(3_000)
+    (review,) = list_reviews(atlas)
+    assert "nas has a newer copy" in review.todo[0]
+    atlas.ask(Service.CONSOLE, CloseMergeConflictReview(review.review_id, "ann"), Ack)
+    atlas.restart()
+    mesh.run(15_000)
+    assert not has_gap(atlas)
+    atlas.ask(Service.CONSOLE, RevokeGuest("phone", reason="lost", operator="ann", force=True), Ack)
+
+
+def test_restore_without_a_witness_opens_a_gap(make_mesh):
+    mesh = make_mesh()
+    assert has_gap(restore(mesh, take_backup(mesh["atlas"].broker)))
+
+
+def test_restore_by_an_earlier_release_keeps_its_warning(make_mesh, monkeypatch):
+    mesh = make_mesh("nas")
+    mesh.run(3_000)
+    with monkeypatch.context() as patch:
+        patch.setattr(recovery_reviews, "ASSESSED", "")
+        atlas = restore(mesh, take_backup(mesh["atlas"].broker))
+        assert not has_gap(atlas)
+    atlas.restart()
+    mesh.run(3_000)
+    assert has_gap(atlas)
+
+
+def test_witnessed_failover_that_lost_nothing_opens_no_gap(make_mesh):
+    mesh = with_standby(make_mesh("birch", "cedar"))
+    stop_primary_and_await_failover(mesh)
+    assert not has_gap(mesh["birch"])
+    mesh["birch"].ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Reply)
+    mesh.run(15_000)
+    assert not has_gap(mesh["birch"])
+
+
+def test_handover_in_a_pair_opens_no_gap(make_mesh):
+    mesh = with_standby(make_mesh("birch"))
+    mesh["atlas"].ask(Service.CONSOLE, StepDown("ann"), StepDownAnswer)
+    mesh.run(10_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+    assert not has_gap(mesh["birch"])
+
+
+def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh):
+    mesh = with_standby(make_mesh("birch"))
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    change(mesh)
+    head = atlas.broker.ledger.head
+    atlas.down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    mesh.run(3_000)
+    assert has_gap(birch)
+    atlas.down = False
+    mesh.run(30_000, until=lambda: not list_reviews(birch))
+    assert birch.broker.ledger.has_journal_entry_including_merged(head.sequence, head.hash)
+    atlas.down = True
+    birch.restart()
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    assert not has_gap(birch)
+    assert former_primaries.list_absent(birch.broker.subsystems.node) == []
