@@ -12,6 +12,7 @@ from broker import errors
 from broker.backup import fresh_copy, keepers, offers
 from broker.backup.logic import Urgency
 from broker.clock import boottime_ms, wall_clock_s
+from broker.oneshot.backup import WORKDIR_PREFIX
 from broker.oneshot.destroy import destroy_mesh
 from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import DestroyParams
@@ -343,3 +344,17 @@ def test_conflicting_choices_in_a_partition_get_a_review(mesh):
     mesh.run(30_000, until=lambda: ledger.list_payloads("merge.adopted", 0))
     assert ledger.get_backup_copies_setting().mode == "hosts"
     assert b"copies" in b"".join(ledger.list_payloads("merge.conflict", 0))
+
+
+def test_backup_can_be_created_while_a_copy_is_written(mesh):
+    atlas = mesh["atlas"].broker
+    in_use = atlas.paths.data / fresh_copy.DIRECTORY / f"{WORKDIR_PREFIX}copy"
+    in_use.mkdir()
+    atlas.subsystems.backups.copies.running = True
+    assert backup_helpers.take_backup(atlas).exists()
+    assert in_use.exists()
+    atlas.subsystems.backups.copies.running = False
+    in_use = in_use.rename(atlas.paths.data / in_use.name)
+    add_device(mesh)
+    mesh.wait_for_copies()
+    assert in_use.exists()
