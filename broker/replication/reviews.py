@@ -96,7 +96,7 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
             "lost revocations were recovered from other hosts, but other changes may be lost: "
             "certmesh review list",
         )
-    elif GAP_RULE in rules:
+    elif GAP_RULE in rules and not _is_only_waiting(ledger):
         hosts = gaps.find_open(ledger).unmerged
         until = f" until the former primary {hosts[0]} returns" if hosts else ""
         yield Problem(
@@ -111,6 +111,13 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
             ProblemCode.REVIEW_MERGE_CONFLICT,
             f"{count} review: certmesh review list",
         )
+
+
+def _is_only_waiting(ledger: Ledger) -> bool:
+    """Return whether the only doubt is a former primary's absence, which is a problem already."""
+    return all(
+        gap.head is None and gaps.find_awaited_host(ledger, gap) for gap in gaps.list_open(ledger)
+    )
 
 
 def _build_conflict_side_view(

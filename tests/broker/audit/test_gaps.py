@@ -13,6 +13,7 @@ from broker.wire.failover import (
     CloseMergeConflictReview,
     ListMergeConflictReviews,
     MergeConflictListView,
+    PromoteNode,
     RemoveStandby,
     StepDown,
     StepDownAnswer,
@@ -140,6 +141,17 @@ def test_handover_in_a_pair_opens_no_gap(make_mesh):
     assert not has_gap(mesh["birch"])
 
 
+def test_gap_of_a_pair_becomes_the_problem_once_the_former_primary_is_removed(make_mesh):
+    mesh = with_standby(make_mesh("birch"))
+    birch = mesh["birch"]
+    mesh["atlas"].down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    birch.ask(Service.CONSOLE, PromoteNode(operator="ann"), Reply)
+    birch.ask(Service.CONSOLE, RemoveStandby("atlas", "ann"), Reply)
+    mesh.run(3_000)
+    assert has_gap(birch)
+
+
 def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh):
     mesh = with_standby(make_mesh("birch"))
     atlas, birch = mesh["atlas"], mesh["birch"]
@@ -148,7 +160,7 @@ def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh
     atlas.down = True
     mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
     mesh.run(3_000)
-    assert has_gap(birch)
+    assert birch.ask(Service.CONSOLE, ListAccess("dora"), AccessView).unmerged == ("atlas",)
     atlas.down = False
     mesh.run(30_000, until=lambda: not list_reviews(birch))
     assert birch.broker.ledger.has_journal_entry_including_merged(head.sequence, head.hash)
