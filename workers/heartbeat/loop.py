@@ -102,9 +102,8 @@ class HeartbeatLoop:
             )
         outcome = replies.to_iteration_result()
         due_ms = started_ms + logic.compute_next_delay_ms(replies.answers, self.period_ms)
-        self._continue_download(ctx, waiter, due_ms)
-        next_ms = 0 if waiter.interrupted else due_ms - boottime_ms()
-        return IterationResult(next_in_ms=max(0, next_ms), error=outcome.error, state=outcome.state)
+        next_ms = self._download_until(ctx, waiter, due_ms)
+        return IterationResult(next_in_ms=next_ms, error=outcome.error, state=outcome.state)
 
     def _report_copy_offer(
         self, ctx: WorkerContext, source: NodeEndpoint, offer: CopyOffer
@@ -122,14 +121,13 @@ class HeartbeatLoop:
             session = self._open_session(ctx.paths, membership)
             self._download = CopyDownload(session, source, position)
 
-    def _continue_download(
-        self, ctx: WorkerContext, waiter: InterruptibleWait, due_ms: int
-    ) -> None:
-        if self._download is None:
-            return
-        self._download.run_until(ctx, waiter, max(due_ms, boottime_ms() + DOWNLOAD_MS_MIN))
-        if self._download.position is None:
-            self._close_download()
+    def _download_until(self, ctx: WorkerContext, waiter: InterruptibleWait, due_ms: int) -> int:
+        """Continue any download, and return the time that is left until the next heartbeat."""
+        if self._download is not None:
+            self._download.run_until(ctx, waiter, max(due_ms, boottime_ms() + DOWNLOAD_MS_MIN))
+            if self._download.position is None:
+                self._close_download()
+        return 0 if waiter.interrupted else max(0, due_ms - boottime_ms())
 
     def _close_download(self) -> None:
         if self._download is not None:
