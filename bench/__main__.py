@@ -8,6 +8,7 @@ from types import FrameType
 
 from bench import (
     acme,
+    backup_copies,
     command_cost,
     cost_by_mesh_size,
     deployments,
@@ -50,6 +51,7 @@ BENCHMARKS = {
     "storm": renewal_storm.measure_renewal_storm,
     "sweep": push_renewal.measure_push_renewal,
     "years": ledger_growth.measure_ledger_growth,
+    "copies": backup_copies.measure,
 }
 FAILURES = (OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 """Errors that fail one benchmark: a timeout, a crashed process or an error reply."""

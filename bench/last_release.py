@@ -6,7 +6,7 @@ import statistics
 import threading
 from collections.abc import Sequence
 
-from bench import baseline
+from bench import baseline, copy_transfer
 from bench.gateway_mtls_throughput import CONNECTIONS, open_member_connections
 from bench.https_load_generator import measure_requests_per_s
 from bench.loopback_nodes import PORTS, BenchNode, running_primary_and_member
@@ -23,12 +23,16 @@ UNTHROTTLED = 'renewal.attempt_every="0s"'
 
 
 def compare() -> list[BenchmarkResult]:
-    """Run a primary and a member of each release at the same time, on the same Python."""
+    """Run a primary and a member of each release at the same time, on the same Python.
+
+    The current member keeps copies of the backup, as in any new mesh.
+    """
     with (
         baseline.install() as python,
         running_primary_and_member(UNTHROTTLED, python=python, network="127.0.1") as old,
         running_primary_and_member(UNTHROTTLED) as new,
     ):
+        copy_transfer.wait_for_first_copy(new[1])
         return [*_compare_idle_cost(new, old), *_compare_renewals(new[0], old[0])]
 
 

@@ -75,9 +75,9 @@ def _simulate_years_of_renewals(ledger: Ledger, path: Path) -> Iterator[int]:
         parse_csr(make_csr_der()), make_leaf_profile()
     )
     at, serial = NOW, 0
-    _append_to_journal(ledger, at, [mesh_created()])
+    append_to_journal(ledger, at, [mesh_created()])
     for host in range(HOSTS):
-        _append_to_journal(
+        append_to_journal(
             ledger,
             at,
             [
@@ -91,15 +91,15 @@ def _simulate_years_of_renewals(ledger: Ledger, path: Path) -> Iterator[int]:
             new_facts: list[facts.AnyFact] = []
             for host in range(HOSTS):
                 serial += 1
-                new_facts += _make_renewal_journal_records(f"a{host}", f"{serial:032x}", at, leaf)
-            _append_to_journal(ledger, at, new_facts)
+                new_facts += make_renewal_records(f"a{host}", f"{serial:032x}", at, leaf)
+            append_to_journal(ledger, at, new_facts)
             if serial // HOSTS % ROUNDS_PER_TRIM == 0:
-                _archive_old_entries(ledger, path, at)
+                archive_old_entries(ledger, path, at)
         yield year
 
 
-def _make_renewal_journal_records(
-    member_id: str, serial: str, at: int, leaf: bytes
+def make_renewal_records(
+    member_id: str, serial: str, at: int, leaf: bytes, lifetime_s: int = DAY_S
 ) -> tuple[facts.AnyFact, ...]:
     offset = leaf.index(KEY) + len(KEY)
     fresh = leaf[:offset] + os.urandom(KEY_BYTES) + leaf[offset + KEY_BYTES : -SIGNATURE_BYTES]
@@ -108,15 +108,15 @@ def _make_renewal_journal_records(
         serial=serial,
         key_hash=os.urandom(32).hex(),
         not_before=UnixSeconds(at),
-        not_after=UnixSeconds(at + DAY_S),
-        renew_at=UnixSeconds(at + DUE_S),
+        not_after=UnixSeconds(at + lifetime_s),
+        renew_at=UnixSeconds(at + lifetime_s * 2 // 3),
         certificate=fresh + os.urandom(SIGNATURE_BYTES),
         replaces=f"{int(serial, 16) - HOSTS:032x}" if int(serial, 16) > HOSTS else "",
     )
     return renewed, facts.CertificateDeploymentReported(member_id, serial, "served", "10.0.0.5:443")
 
 
-def _archive_old_entries(ledger: Ledger, path: Path, now: int) -> None:
+def archive_old_entries(ledger: Ledger, path: Path, now: int) -> None:
     before = UnixSeconds(now - BrokerSettings().keep_rows.s)
     while True:
         with read_snapshot(path) as connection:
@@ -126,7 +126,7 @@ def _archive_old_entries(ledger: Ledger, path: Path, now: int) -> None:
         ledger.delete_archived_rows(passed)
 
 
-def _append_to_journal(ledger: Ledger, at: int, new_facts: list[facts.AnyFact]) -> None:
+def append_to_journal(ledger: Ledger, at: int, new_facts: list[facts.AnyFact]) -> None:
     ledger.begin()
     for fact in new_facts:
         ledger.append(fact, actor="host", now=UnixSeconds(at))
