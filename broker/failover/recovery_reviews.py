@@ -23,19 +23,19 @@ from broker.node.state import NodeState
 from broker.text import abbreviate_list, truncate
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
-from broker.wire.facts_failover import GAP_ACTOR, GAP_RULE, GAP_RULES, ROLLBACK_RULE
+from broker.wire.facts_failover import (
+    GAP_ACTOR,
+    GAP_RULE,
+    GAP_RULES,
+    RECOVERY_CAUSES,
+    ROLLBACK_RULE,
+)
 from broker.wire.signed_statements import JournalHeadPosition
 
 ASSESSED = "; checked for a gap"
 """Ends the evidence of a restore or a rollback, unless its release recorded no gaps."""
 ITEMS_LISTED_MAX = 12
 TEXT_LENGTH_MAX, SUMMARY_LENGTH_MAX = 600, 1_000
-_REPEAT_CHANGES = (
-    "repeat any lost change; check: certmesh cert list --services, "
-    "certmesh device list, certmesh host list, certmesh token list, certmesh ssh list, "
-    "certmesh standby list, certmesh ca slot list, certmesh ca policy show, "
-    "certmesh enrollment show"
-)
 _REVOKE_UNLISTED = (
     "certificates issued in the lost period are not listed; to revoke one: "
     "certmesh cert revoke FILE"
@@ -139,7 +139,8 @@ def describe(ledger: Ledger, row: ConflictReviewRow) -> tuple[str, tuple[str, ..
         parts = [row.lost]
     else:
         parts = [f"other hosts knew of revocations that {row.subject} had lost ({row.lost})"]
-    actions = [_REPEAT_CHANGES, _REVOKE_UNLISTED]
+    checks = ", ".join(f"certmesh {command}" for command in _iter_checks(ledger, row))
+    actions = [f"repeat any lost change; check: {checks}", _REVOKE_UNLISTED]
     if row.kept_side and row.lost_side:
         gap = gaps.Gap(row, row.kept_side, row.lost_side)
         start = f"between {format_rfc3339(gap.start.at)} and" if gap.start.at else "before"
@@ -152,6 +153,20 @@ def describe(ledger: Ledger, row: ConflictReviewRow) -> tuple[str, tuple[str, ..
     if row.rule != GAP_RULE:
         parts.append(f"revoked again: {row.kept}" if row.kept else "no revocation was missing")
     return truncate("; ".join(parts), SUMMARY_LENGTH_MAX), tuple(actions)
+
+
+def _iter_checks(ledger: Ledger, row: ConflictReviewRow) -> Iterator[str]:
+    """Yield the commands that show what may have changed, for the features in use."""
+    yield from ("cert list --services", "device list", "host list", "token list")
+    yield from ("ca policy show", "enrollment show")
+    if ledger.list_current_ssh_certificates(0, 1):
+        yield "ssh list"
+    if ledger.get_login_config() is not None:
+        yield "login show"
+    if len(ledger.list_ca_key_holders()) > 1:
+        yield "standby list"
+    if row.kept_side is None or row.kept_side.value in RECOVERY_CAUSES:
+        yield "ca slot list"  # a failover does not bring back old passphrases
 
 
 def iter_copy_advice(node: NodeState, row: ConflictReviewRow) -> Iterator[str]:
