@@ -25,13 +25,14 @@ PROCESS_FAULTS = (
 RECOVERY = (
     *("cloned_node", "damaged_certificate_files", "expired_while_offline", "forwarding"),
     *("lost_revocations", "postgres_failover", "recovery_runbook", "rollover"),
-    *("standby_of_last_release", "timer_member", "version_skew"),
+    *("rebuild_from_copy", "standby_of_last_release", "timer_member", "version_skew"),
 )
 NODE_SUITES = {
     "recovery": tuple(f"tests/system/faults/test_{name}.py" for name in RECOVERY),
     "replacement": (
         "tests/system/packaging/test_machine_replacement.py",
         "tests/system/packaging/test_key_secrets.py",
+        "tests/system/packaging/test_rebuild.py",
     ),
     "processes": ("tests/system/faults/", "tests/workers/"),
     "network": ("tests/system/lab/",),
