@@ -8,8 +8,9 @@ from broker.ledger.ledger import Ledger
 from broker.node import former_primaries, gaps
 from broker.node.former_primaries import Succession
 from broker.units import Millis
+from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import MergeConflictReviewed
-from broker.wire.facts_failover import GAP_ACTOR, RECOVERY_CAUSES
+from broker.wire.facts_failover import GAP_ACTOR, RECOVERY_CAUSES, RESTORE_CAUSE
 
 
 def update(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
@@ -27,12 +28,6 @@ def update(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
         audit.damage = error.detail
 
 
-def find_succession(ledger: Ledger, term: int) -> Succession | None:
-    """Return the promotion that ended `term`, and so left out any missing row of that term."""
-    successions = former_primaries.list_successions(ledger)
-    return next((one for one in successions if one.stamp.term > term), None)
-
-
 def _list_missing_heads(audit: AuditState) -> list[tuple[gaps.Head, str]]:
     """Return the missing entries that hosts have seen or hold a copy of, newest first."""
     seen = [
@@ -43,13 +38,25 @@ def _list_missing_heads(audit: AuditState) -> list[tuple[gaps.Head, str]]:
     copies = [
         (gaps.Head(copy.term, copy.sequence, copy.head_hash), host)
         for host, copy in recovery_reviews.list_newer_copies(audit.node)
+        if not _may_add_only_backup_row(audit.ledger, copy)
     ]
     return sorted(seen + copies, reverse=True)
 
 
+def _may_add_only_backup_row(ledger: Ledger, copy: HeldCopy) -> bool:
+    """Return whether the copy has just one row more than the restored backup.
+
+    That is usually the row that records the backup. Hosts witness any other row as a head.
+    """
+    succession = former_primaries.find_succession(ledger, copy.term)
+    if succession is None or succession.fact.cause != RESTORE_CAUSE:
+        return False
+    return copy.sequence == succession.stamp.sequence
+
+
 def _open_for_later_heads(audit: AuditState, batch: Batch) -> None:
     for head, host in _list_missing_heads(audit):
-        succession = find_succession(audit.ledger, head.term)
+        succession = former_primaries.find_succession(audit.ledger, head.term)
         if succession is not None and succession.is_unplanned:
             evidence = recovery_reviews.describe_head(host, head)
             gaps.open_once(audit.ledger, batch, succession, evidence, head)
@@ -57,6 +64,8 @@ def _open_for_later_heads(audit: AuditState, batch: Batch) -> None:
 
 def _is_filled(audit: AuditState, gap: gaps.Gap) -> bool:
     ledger = audit.ledger
+    if gaps.find_awaited_host(ledger, gap) in former_primaries.list_absent(audit.node):
+        return False  # it may have more rows than any host has seen
     if gap.head is not None:
         is_back = not recovery_reviews.is_missing(ledger, gap.head)
     else:
@@ -66,7 +75,10 @@ def _is_filled(audit: AuditState, gap: gaps.Gap) -> bool:
         )
     if not is_back:
         return False
-    lacking = (find_succession(ledger, head.term) for head, _ in _list_missing_heads(audit))
+    lacking = (
+        former_primaries.find_succession(ledger, head.term)
+        for head, _ in _list_missing_heads(audit)
+    )
     return not any(one and one.stamp.at == gap.end.at for one in lacking)
 
 

@@ -8,7 +8,6 @@ grace period. A missing entry of an earlier term is a gap; see `broker.node.gaps
 
 from functools import partial
 
-from broker.audit import gap_tracking
 from broker.audit.logic import JournalHeadMismatch, pick_newest_journal_head
 from broker.audit.state import AuditState
 from broker.core.batch import Batch
@@ -17,7 +16,7 @@ from broker.errors import LedgerDamagedError, MeshError
 from broker.failover import recovery_reviews
 from broker.failover.gossip import verify_journal_head
 from broker.ledger.rows import MemberRow
-from broker.node import gaps
+from broker.node import former_primaries, gaps
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
@@ -149,7 +148,7 @@ def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -
 def _open_gap(audit: AuditState, batch: Batch, mismatch: JournalHeadMismatch) -> bool:
     """Leave a missing entry of an earlier term to its gap record, and return whether it is one."""
     head = gaps.Head(mismatch.head.term, mismatch.head.sequence, mismatch.head.hash)
-    succession = gap_tracking.find_succession(audit.ledger, head.term)
+    succession = former_primaries.find_succession(audit.ledger, head.term)
     if succession is None or _journal_contains_head(audit, mismatch.head):
         return False
     evidence = recovery_reviews.describe_head(mismatch.host, head)

@@ -11,7 +11,7 @@ from broker.backup.state import BackupState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.ledger.rows import MemberRow
-from broker.node import held_copies, peer_auth
+from broker.node import former_primaries, held_copies, peer_auth
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
 from broker.wire.backup_copies import CopyOffer, CopyReport, HeldCopy
@@ -62,8 +62,19 @@ def authorize_download(
 
 
 def _contains(node: NodeState, newer: HeldCopy, older: HeldCopy) -> bool:
+    if _was_merged(node, older) and held_copies.is_in_journal(node, newer):
+        return node.ledger.get_last_merged_sequence() <= newer.sequence
     is_one_history = all(held_copies.is_in_journal(node, one) for one in (newer, older))
     return is_one_history and older.sequence <= newer.sequence
+
+
+def _was_merged(node: NodeState, copy: HeldCopy) -> bool:
+    """Return whether the copy has unreplicated rows that a former primary has all returned."""
+    return (
+        not held_copies.is_in_journal(node, copy)
+        and node.ledger.has_journal_entry_including_merged(copy.sequence, copy.head_hash)
+        and not former_primaries.list_absent(node)
+    )
 
 
 def _is_unneeded(backups: BackupState, copy: HeldCopy, current: list[MemberRow]) -> bool:

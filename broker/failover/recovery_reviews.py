@@ -173,10 +173,20 @@ def iter_copy_advice(node: NodeState, row: ConflictReviewRow) -> Iterator[str]:
     """Name the copies that were made during a gap."""
     if row.rule not in GAP_RULES or not (row.lost_side and row.kept_side):
         return
+    terms = {1, *(stamp.term for stamp in node.ledger.list_promotion_timestamps())}
     for host, copy in list_newer_copies(node)[:ITEMS_LISTED_MAX]:
-        if copy.created_at >= row.lost_side.at:
+        succession = former_primaries.find_succession(node.ledger, copy.term)
+        if succession is None or succession.stamp.at != row.kept_side.at:
+            continue
+        made, path = format_rfc3339(copy.created_at), truncate(copy.path, TEXT_LENGTH_MAX)
+        if copy.term in terms:
             yield (
-                f"{host} has a newer copy, from {format_rfc3339(copy.created_at)}; restoring it "
-                "brings its changes back, but discards those made after the gap; the file is "
-                + truncate(copy.path, TEXT_LENGTH_MAX)
+                f"{host} has a newer copy, from {made}; restoring it brings its changes back, "
+                f"but discards those made after the gap; the file is {path}"
+            )
+        else:
+            yield (
+                f"{host} has a copy from {made}, made after another failover or restore; ignore "
+                "it if you have abandoned that restore, and otherwise restore it to bring its "
+                f"changes back, which discards those made after the gap; the file is {path}"
             )

@@ -206,7 +206,7 @@ RULES: Mapping[str, Rule] = {
     Code.RESTORE_PRIMARY_SILENT: Rule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.RESTORE_SERVICES_REVOKED: Rule("warning", "mesh", _RESTORE, "certmesh review list"),
     Code.RESTORE_SUPERSEDED: Rule("warning", "local", _RESTORE, "certmesh standby list"),
-    Code.REVIEW_GAP: Rule("warning", "mesh", Covered("failover.promoted"), "certmesh review list"),
+    Code.REVIEW_GAP: Rule("warning", "mesh", After(per_subject=False), "certmesh review list"),
     Code.REVIEW_MERGE_CONFLICT: Rule(
         "warning", "mesh", Covered("merge.review"), "certmesh review list"
     ),

@@ -96,6 +96,10 @@ class MergeQueries(JournalQueries):
             return True
         return self._fetch_one(_ADOPTED, (row_hash,)) is not None
 
+    def get_last_merged_sequence(self) -> int:
+        """Return the sequence number of the last row that a merge adopted, or 0."""
+        return self._fetch_int("SELECT coalesce(max(sequence), 0) FROM adopted")
+
     def find_potential_conflicts(self, fact: AnyFact) -> list[StampedFact]:
         """Return the journal records that could conflict with `fact`, in no particular order."""
         return list(self._iter_possibly_conflicting_records(fact))

@@ -43,6 +43,14 @@ def list_successions(ledger: Ledger) -> list[Succession]:
     return successions
 
 
+def find_succession(ledger: Ledger, term: int) -> Succession | None:
+    """Return the promotion that left out any missing row of `term`: usually, the next one."""
+    later = [one for one in list_successions(ledger) if one.stamp.term > term]
+    if ledger.is_shared:  # the lease may move before a restored database is noticed
+        later = [one for one in later if one.is_unplanned] or later
+    return next(iter(later), None)
+
+
 def has_returned(ledger: Ledger, member_id: str, term: int) -> bool:
     """Return whether a former primary has followed this node, or led, in `term` or a later one."""
     followed = int(ledger.get_local_value(LOCAL_FOLLOWED.format(member_id)) or 0)
@@ -50,7 +58,7 @@ def has_returned(ledger: Ledger, member_id: str, term: int) -> bool:
 
 
 def list_absent(node: NodeState) -> list[str]:
-    """On the primary, return the former ones that have fetched nothing from its term."""
+    """On the primary, return the former ones that have not caught up in its term."""
     ledger = node.ledger
     if ledger.is_shared or not node.is_active_primary:
         return []
@@ -64,12 +72,17 @@ def list_absent(node: NodeState) -> list[str]:
 
 
 def record_returns(node: NodeState, batch: Batch) -> None:
-    """Store which former primaries have caught up, because `node.followers` ends at a restart."""
+    """Store which former primaries have caught up, because `node.followers` ends at a restart.
+
+    One that has more rows to return submits them before it acknowledges the last merged row.
+    """
     ledger = node.ledger
     for host in list_absent(node):
         sequence = node.followers.get_durable_sequence(host) if node.followers else 0
         member = ledger.member_by_host(host)
-        if sequence and member and sequence >= _get_term_start(ledger):
+        if not sequence or member is None:
+            continue
+        if sequence >= max(_get_term_start(ledger), ledger.get_last_merged_sequence()):
             key = LOCAL_FOLLOWED.format(member.member_id)
             batch.set_node_local_value(key, str(ledger.term).encode())
 

@@ -5,6 +5,7 @@ import pytest
 from broker.clock import wall_clock_s
 from broker.failover import recovery_reviews
 from broker.node import former_primaries, held_copies
+from broker.replication import orphans
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.base import Ack, Reply
 from broker.wire.enforcement import AccessView, ListAccess
@@ -21,6 +22,7 @@ from broker.wire.failover import (
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
+from broker.wire.replication import MergeUnreplicatedEntries
 from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
 from tests.support.mesh.backup_helpers import (
     restore_node_from_backup,
@@ -28,6 +30,7 @@ from tests.support.mesh.backup_helpers import (
     take_backup,
 )
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.support.mesh.notification_helpers import list_notifications, mesh_without_grace
 
 
 def list_reviews(node):
@@ -54,6 +57,11 @@ def restore(mesh, backup):
     run_until_restored_node_is_primary(mesh, atlas, 600_000)
     mesh.run(3_000)
     return atlas
+
+
+def make_copy(mesh, path="/copy"):
+    head = mesh.primary().broker.ledger.head
+    return HeldCopy("ab", wall_clock_s(), 1, head.term, head.sequence, head.hash, "", path)
 
 
 def with_standby(mesh):
@@ -93,8 +101,7 @@ def test_newer_copy_is_named_and_does_not_reopen_a_closed_gap(make_mesh, monkeyp
     mesh.run(3_000)
     backup = take_backup(mesh["atlas"].broker)
     change(mesh)
-    head = mesh["atlas"].broker.ledger.head
-    copy = HeldCopy("ab", wall_clock_s(), 1, head.term, head.sequence, head.hash, "", "/copy")
+    copy = make_copy(mesh)
     atlas = restore(mesh, backup)
     assert not has_gap(atlas)
     monkeypatch.setattr(held_copies, "list_held", lambda _: {"nas": (copy,)})
@@ -171,3 +178,55 @@ def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh
     mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
     assert not has_gap(birch)
     assert former_primaries.list_absent(birch.broker.subsystems.node) == []
+
+
+def test_gap_stays_open_until_the_last_page_is_merged(make_mesh, monkeypatch):
+    monkeypatch.setattr(orphans, "ORPHAN_BYTES_MAX", 1)
+    mesh = with_standby(make_mesh("birch"))
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    for is_open in (False, True, False):
+        atlas.ask(Service.CONSOLE, SetTOTPEnrollmentOpen(is_open, "ann"), EnrollmentView)
+    head = atlas.broker.ledger.head
+    atlas.down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    send_request, pages = mesh._send_request_to_peer, []
+
+    def fail_at_last_page(node, target, request, kind):
+        if isinstance(request, MergeUnreplicatedEntries):
+            pages.append(request)
+            if len(pages) == 3:
+                raise InterruptedError
+        return send_request(node, target, request, kind)
+
+    monkeypatch.setattr(mesh, "_send_request_to_peer", fail_at_last_page)
+    atlas.down = False
+    with pytest.raises(InterruptedError):
+        mesh.run(30_000)
+    atlas.down = True
+    mesh.run(3_000)
+    assert list_reviews(birch)
+    atlas.down = False
+    mesh.run(60_000, until=lambda: not list_reviews(birch))
+    assert birch.broker.ledger.has_journal_entry_including_merged(head.sequence, head.hash)
+
+
+def test_gap_that_opens_after_the_promotion_sends_an_alert(home, monkeypatch):
+    with mesh_without_grace(home, "birch", "cedar") as mesh:
+        change(with_standby(mesh))
+        copy = make_copy(mesh)
+        stop_primary_and_await_failover(mesh)
+        mesh.run(3_000)
+        assert not has_gap(mesh["birch"])
+        monkeypatch.setattr(held_copies, "list_held", lambda _: {"cedar": (copy,)})
+        mesh.run(15_000)
+        assert has_gap(mesh["birch"])
+        assert sum("review list" in str(one) for one in list_notifications(mesh["birch"])) == 1
+
+
+def test_copy_that_adds_only_the_row_of_the_backup_opens_no_gap(make_mesh, monkeypatch):
+    mesh = make_mesh("nas")
+    mesh.run(3_000)
+    backup = take_backup(mesh["atlas"].broker)
+    copy = make_copy(mesh)
+    monkeypatch.setattr(held_copies, "list_held", lambda _: {"nas": (copy,)})
+    assert not has_gap(restore(mesh, backup))

@@ -18,7 +18,7 @@ from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import DestroyParams
 from broker.wire.backup_copies import CopyReport, GetBackupCopies, SetBackupCopies
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
-from broker.wire.failover import RemoveStandby
+from broker.wire.failover import ListMergeConflictReviews, PromoteNode, RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.recovery_kit import SetRootKeyAccess
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
@@ -358,3 +358,55 @@ def test_backup_can_be_created_while_a_copy_is_written(mesh):
     add_device(mesh)
     mesh.wait_for_copies()
     assert in_use.exists()
+
+
+def test_copy_is_replaced_once_its_rows_are_merged(mesh):
+    mesh.nominate_standby("dune")
+    mesh.wait_for_copies()
+    mesh["dune"].down = True
+    add_device(mesh)
+    unreplicated = mesh.wait_for_copies()
+    mesh["atlas"].down = True
+    mesh["dune"].down = False
+    mesh.run(10_000)
+    if not mesh.is_active_primary(mesh["dune"]):
+        send(mesh["dune"].broker, PromoteNode(operator="ann", force=True))
+    mesh.run(20_000, until=lambda: mesh.is_active_primary(mesh["dune"]))
+    mesh.wait_for_copies()
+    assert unreplicated.digest in mesh.disks["birch"]
+    mesh["atlas"].down = False
+    mesh.run(40_000, until=lambda: unreplicated.digest not in mesh.disks["birch"])
+    (copy,) = mesh.disks["birch"].values()
+    assert not mesh["dune"].broker.ledger.list_payloads("merge.adopted", copy.sequence)
+
+
+def list_copy_advice(mesh):
+    review = send(mesh.primary().broker, ListMergeConflictReviews()).reviews[-1]
+    return [line for line in review.todo if line.startswith("birch has")]
+
+
+def test_gap_does_not_recommend_the_copy_of_an_earlier_gap(mesh):
+    home, snapshot = mesh["atlas"].broker.paths.home, mesh.home / "snapshot"
+    for label in ("phone", "tablet"):
+        shutil.copytree(home, snapshot)
+        add_device(mesh, label)
+        newer = mesh.wait_for_copies()
+        mesh["atlas"].restart(lambda: (shutil.rmtree(home), snapshot.rename(home)))
+        mesh.run(5_000)
+        backup_helpers.run_until_restored_node_is_primary(mesh, mesh["atlas"])
+        mesh.wait_for_copies()
+        (advice,) = list_copy_advice(mesh)
+        assert newer.path in advice
+
+
+def test_restoring_the_newer_copy_does_not_lead_back_to_the_abandoned_restore(mesh):
+    kit = mesh["atlas"].broker.creation.recovery
+    older = backup_helpers.take_backup(mesh["atlas"].broker)
+    add_device(mesh)
+    newer = mesh.wait_for_copies()
+    rebuild(mesh, older)
+    mesh.wait_for_copies()
+    assert guest_helpers.get_guest(rebuild(mesh, newer.path, kit), "phone")
+    mesh.wait_for_copies()
+    (advice,) = list_copy_advice(mesh)
+    assert "newer copy" not in advice

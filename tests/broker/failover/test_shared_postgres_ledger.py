@@ -402,5 +402,6 @@ def test_restored_database_is_handled_as_a_rollback(
     assert primary.broker.ledger.certificate(peer.serial) is None
     causes = [fact.cause for _, fact in primary.broker.ledger.list_promotions()]
     assert causes.count("rollback") == 1, causes
+    assert len(primary.broker.ledger.reviews(9)) == 1
     assert not mesh["cedar"].ask(Service.CONSOLE, GetNode(), NodeView).put_out
     primary.ask(Service.CONSOLE, CLOSE, EnrollmentView)
