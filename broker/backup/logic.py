@@ -8,7 +8,8 @@ from broker.units import DAY_S
 DAILY_BUDGET_BYTES = 48_000_000
 """Below the documented 50 MB, because a copy's size is estimated from the previous one."""
 ROUTINE_BUDGET_BYTES = 20_000_000
-"""Copies that are not urgent stop here, which leaves the rest for an operator's changes."""
+"""The daily rate of copies that are not urgent, which leaves the rest for an operator's changes."""
+BURST_BYTES = 36_000_000
 
 
 class Urgency(IntEnum):
@@ -50,17 +51,17 @@ def is_due(urgency: Urgency, spent: tuple[Spending, ...], now: int) -> bool:
 def is_affordable(urgency: Urgency, spent: tuple[Spending, ...], now: int) -> bool:
     """Return whether another copy fits into the budget of the last 24 hours.
 
-    Half of the budget can be used at once. The rest is spread over the day, so that a busy hour
-    does not stop all copies until tomorrow.
+    Routine copies are evenly spaced. Urgent ones do not wait until `BURST_BYTES` are used. The rest
+    of the budget is spread over the day, so that a busy hour does not stop all copies.
     """
     if not spent or now < spent[-1].at:  # the clock may have been set back
         return True
     age_s, size_bytes = now - spent[-1].at, spent[-1].size_bytes
     if age_s >= DAY_S * max(1, size_bytes / DAILY_BUDGET_BYTES):
         return True
-    budget = DAILY_BUDGET_BYTES if urgency is Urgency.MINUTE else ROUTINE_BUDGET_BYTES
     used = sum(one.size_bytes for one in list_recent(spent, now))
-    if used + size_bytes > budget:
+    if used + size_bytes > DAILY_BUDGET_BYTES:
         return False
-    paced_bytes = budget / 2 if urgency is Urgency.MINUTE else budget
-    return used <= budget / 2 or age_s >= DAY_S * size_bytes / paced_bytes
+    if used > BURST_BYTES:
+        return age_s >= DAY_S * size_bytes / (DAILY_BUDGET_BYTES - BURST_BYTES)
+    return urgency is Urgency.MINUTE or age_s >= DAY_S * size_bytes / ROUTINE_BUDGET_BYTES

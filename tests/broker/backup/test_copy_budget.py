@@ -50,3 +50,8 @@ def test_clock_that_was_set_back_does_not_stop_copies():
 
 def test_routine_events_exist():
     assert logic.EVENT_URGENCY.keys() <= {kind.__struct_config__.tag for kind in get_args(AnyFact)}
+
+
+def test_operators_copies_do_not_stop_routine_ones_until_tomorrow():
+    spent = tuple(Spending(minute * 60, 3_500_000) for minute in range(5))
+    assert logic.is_due(Urgency.HOUR, spent, 5 * HOUR_S)
