@@ -27,18 +27,25 @@ def verify(ledger: Ledger, vault: StoredCA, slot_id: str, params: RestoreParams)
     pins = {params.pin, recovery_kit.find_pin(params.kit)} - {""}
     if not pins:
         return "unknown"
+    claimed = set(pins)
     for payload in ledger.list_payloads("ca.rollover_started", 0):
         record = decode_journal_record(payload)
         assert isinstance(record, RolloverStarted)
-        if compute_sha256_fingerprint(record.retiring_root) in pins and _is_cross_signed(record):
+        retiring = compute_sha256_fingerprint(record.retiring_root)
+        if retiring in claimed:
+            claimed.add(compute_sha256_fingerprint(record.root))
+        if retiring in pins and _is_cross_signed(record):
             pins.add(compute_sha256_fingerprint(record.root))
-    if compute_sha256_fingerprint(vault.root) not in pins:
-        raise BackupRejectedError(
-            "this backup may be forged: its CA does not have the expected fingerprint",
-            hint="use a different backup; if you replaced the CA after making the kit, add --pin "
-            "with the sha256 that `certmesh ca show` prints on a host that you trust",
-        )
-    return "fingerprint"
+    root = compute_sha256_fingerprint(vault.root)
+    if root in pins:
+        return "fingerprint"
+    if root in claimed and not params.pin:
+        return "unknown"  # a rollover without the old root key leaves no proof
+    raise BackupRejectedError(
+        "this backup may be forged: its CA does not have the expected fingerprint",
+        hint="use a different backup; if you replaced the CA after making the kit, add --pin "
+        "with the sha256 that `certmesh ca show` prints on a host that you trust",
+    )
 
 
 def _was_made_with_secret(sealed: seal_format.SealedKeys, slot_id: str, secret: bytes) -> bool:

@@ -46,10 +46,11 @@ def test_later_ca_must_descend_from_the_one_on_the_kit(mesh, target):
 @pytest.mark.parametrize(
     "make_cross", [lambda new, *_: new, lambda _new, old, *_: old, lambda *_: b""]
 )
-def test_ca_that_the_kits_root_did_not_sign_needs_a_pin(mesh, target, monkeypatch, make_cross):
+def test_ca_that_the_kits_root_did_not_sign_is_unproven(mesh, target, monkeypatch, make_cross):
     monkeypatch.setattr(cross_sign, "cross_sign_root", make_cross)
     file = back_up_after_rollover(mesh)
     kit = render_recovery_kit(mesh["atlas"].broker.creation, 0)
+    assert target.restore(file, kit, verify_only=True).origin == "unknown"
     with pytest.raises(BackupRejectedError):
-        target.restore(file, kit)
+        target.restore(file, kit, pin="ab" * 32)
     assert target.restore(file, kit, pin=mesh.pin).origin == "fingerprint"
