@@ -292,8 +292,8 @@ def _warn_of_unknown_origin(ctx: CLIContext, info: RestoreResult) -> None:
     if info.opened and info.origin == "unknown":
         ctx.screen.warn(
             ProblemCode.BACKUP_ORIGIN_UNKNOWN,
-            "the secret alone cannot prove that this backup is of your CA; to rule out a forgery, "
-            "add --pin with the sha256 on the recovery kit",
+            "the kit alone cannot prove that this backup is of your CA; to rule out a forgery, "
+            "add --pin with the sha256 that `certmesh ca show` prints on a host that you trust",
         )
 
 
