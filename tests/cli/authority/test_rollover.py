@@ -141,8 +141,9 @@ def test_rollover_finish_prints_how_to_revoke_existing_acme_accounts(certmesh: C
     assert "device revoke DEVICE --account ID" in " ".join(result.err.split())
 
 
-@pytest.mark.usefixtures("older_mesh")
-def test_blocked_rollover_finish_prints_error_and_exits_9(certmesh: Certmesh) -> None:
+def test_blocked_rollover_finish_prints_error_and_exits_9(older_mesh, certmesh: Certmesh) -> None:
+    older_mesh.run(1_000)
+    older_mesh.partition("atlas", "nas")  # it still counts as online, but cannot fetch the new root
     start(certmesh)
     result = certmesh("ca", "rollover", "finish", "--yes")
     assert (result.status, "nas" in result.err) == (Exit.CONFLICT, True)
