@@ -23,7 +23,7 @@ from broker.wire.problems import HealthProblem, ProblemCode
 HOLDERS_SHOWN_MAX = 16
 
 
-@handler(by=Service.CONSOLE, reads=True)
+@handler(by=Service.CONSOLE, reads=True, forward=True)
 def get_backup_copies(
     backups: BackupState, _batch: Batch, caller: Caller, _request: wire.GetBackupCopies
 ) -> wire.BackupCopiesView:

@@ -56,7 +56,7 @@ _COMMANDS_BY_TASK = {
         "drill": ("recovery.drill:drill", "Test failure recovery on a copy of the node's data."),
         "review": (
             "members.review:review",
-            "Review the results of a merge, restore, rollback or theft.",
+            "Review a gap, or the results of a merge, restore or theft.",
         ),
         "worker": ("members.worker:worker", "Manage remote renewal workers."),
     },

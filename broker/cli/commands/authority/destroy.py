@@ -28,7 +28,7 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     """Permanently destroy the CA of this mesh.
 
     Overwrites and deletes the keys, and archives the audit log. No certificate can be renewed
-    afterward. Backups, and their copies on members, are not deleted.
+    afterward. Backups, and their copies on other hosts, are not deleted.
 
     Prompts for the mesh name and for confirmation, even with --json. In scripts, use --mesh NAME
     --yes.
@@ -99,6 +99,6 @@ def _print_destroy_result(ctx: CLIContext, result: DestroyResult, *, changed: bo
     ctx.screen.line(f"destroyed mesh {result.mesh_name}")
     ctx.screen.line(f"archived {result.rows} audit log entries in {result.kept}")
     ctx.screen.line(
-        "backups were not deleted, here or on members; anyone with the recovery kit can "
+        "backups were not deleted, here or on other hosts; anyone with the recovery kit can "
         "restore them"
     )

@@ -124,7 +124,7 @@ def _create_backup_at(ctx: CLIContext, path: Path) -> BackupView:
 def list_(ctx: CLIContext) -> None:
     """List the backups on this host, newest first.
 
-    On a member, this shows its copy of the CA's backup, even while the CA or the node is down.
+    A host that keeps a copy of the backup lists it, even while the CA or the node is down.
     """
     view = _fetch_backups(ctx)
     if ctx.json:

@@ -11,7 +11,7 @@ from broker.display.duration import format_age
 from broker.wire.backup_copies import KEEPERS_MAX, BackupCopies, GetBackupCopies, SetBackupCopies
 
 MODES = {
-    "auto": "copies are on; the primary chooses up to two members to keep them",
+    "auto": "copies are on; the primary chooses up to two hosts to keep them",
     "hosts": "copies are on, for the hosts that you chose",
     "off": "copies are off; to turn them on: certmesh backup copies auto",
 }
@@ -26,10 +26,10 @@ OFF_NOTE = (
 @click.argument("choice", nargs=-1, metavar="[auto|off|HOST [HOST]]")
 @pass_session
 def copies(ctx: CLIContext, *, choice: tuple[str, ...]) -> None:
-    """Show or choose the members that keep the newest backup.
+    """Show or choose the hosts that keep the newest backup.
 
     They cannot read it, but with their copy and the recovery kit you can rebuild the CA. `auto`
-    lets the primary choose up to two members that are usually on. `off` deletes the copies.
+    lets the primary choose up to two hosts that are usually on. `off` deletes the copies.
     """
     request = _parse_choice(choice) if choice else None
     api = ctx.create_api_client()
