@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from broker import errors
 from broker.authority import recovery_kit
-from broker.backup import fresh_copy, keepers, logic
+from broker.backup import fresh_copy, keepers, logic, schedule
 from broker.backup.state import BackupState
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -87,15 +87,17 @@ def describe(backups: BackupState, now: UnixSeconds) -> wire.BackupCopies:
     holders = []
     for member in filter(None, map(node.ledger.member_by_host, hosts[:HOLDERS_SHOWN_MAX])):
         report = held_copies.get_report(node, member.member_id)
+        held = tuple(sorted(report.held, key=lambda one: one.created_at, reverse=True))
         holders.append(
             wire.CopyHolder(
                 host=member.host,
                 is_keeper=member.host in current,
                 is_online=presence.has_reported_since(node, member.member_id, 0)
                 and not presence.is_offline(node, member, now),
-                copies=tuple(sorted(report.held, key=lambda one: one.created_at, reverse=True)),
+                copies=held,
                 is_current=any(one.digest == fresh_digest for one in report.held),
                 failure=report.failure,
+                needs_other_kit=bool(held) and held[0].kit_id != schedule.get_kit_id(backups),
             )
         )
     note = "" if mode == "off" else "no host can keep a copy yet"

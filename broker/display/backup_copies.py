@@ -29,5 +29,7 @@ def describe_state(holder: CopyHolder) -> str:
 
 
 def _describe_holder(holder: CopyHolder, now: int) -> str:
-    age = format_age(holder.copies[0].created_at, now)
-    return f"{holder.host} ({describe_state(holder)}, made {age})"
+    newest = holder.copies[0]
+    age = format_age(newest.created_at, now)
+    kit = f", opens only with recovery kit {newest.kit_id}" if holder.needs_other_kit else ""
+    return f"{holder.host} ({describe_state(holder)}, made {age}{kit})"

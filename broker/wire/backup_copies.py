@@ -53,6 +53,7 @@ class CopyHolder(Body, frozen=True):
     """A host that keeps copies or still has one. `copies` is its last report, newest first.
 
     `is_current` means that it has the newest copy, and that no change is waiting for another.
+    `needs_other_kit` means that the CA's current recovery kit does not open its newest copy.
     """
 
     host: Host
@@ -61,6 +62,7 @@ class CopyHolder(Body, frozen=True):
     copies: tuple[HeldCopy, ...] = ()
     is_current: bool = False
     failure: Text = ""
+    needs_other_kit: bool = False
 
 
 class BackupCopies(Body, frozen=True):

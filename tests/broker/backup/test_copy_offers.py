@@ -12,6 +12,7 @@ from broker import errors
 from broker.backup import fresh_copy, keepers, offers
 from broker.backup.logic import Urgency
 from broker.clock import boottime_ms, wall_clock_s
+from broker.display import backup_copies
 from broker.oneshot.backup import WORKDIR_PREFIX
 from broker.oneshot.destroy import destroy_mesh
 from broker.wire.authority import LockAuthority, UnlockAuthority
@@ -301,6 +302,15 @@ def test_new_kit_withdraws_and_replaces_the_copy(mesh):
     copy = mesh.wait_for_copies()
     assert list(mesh.disks["birch"]) == [copy.digest]
     rebuild(mesh, copy.path, kit)
+
+
+def test_copy_that_missed_a_new_kit_names_the_kit_that_opens_it(mesh):
+    old = mesh.view().holders[0].copies[0]
+    mesh.failures["birch"] = "the disk is full"
+    replace_kit(mesh["atlas"].broker)
+    mesh.run(40_000, until=lambda: mesh.view().holders[1].is_current)
+    assert [holder.needs_other_kit for holder in mesh.view().holders] == [True, False]
+    assert backup_copies.describe(mesh.view(), wall_clock_s()).count(old.kit_id) == 1
 
 
 def test_changed_key_file_is_urgent_without_a_journal_row(mesh):

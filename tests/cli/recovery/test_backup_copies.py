@@ -15,6 +15,7 @@ from tests.support.mesh.rollover_mesh import RolloverMesh
 
 COPY = HeldCopy("ab" * 32, sample_views.NOW - 7200, 99, 1, 7, "cd" * 32, "74afcdc2", "/a.cmbackup")
 KEPT = BackupCopies("auto", (CopyHolder("pi", True, True, (COPY,), failure="the disk is full"),))
+OLD_KIT = BackupCopies("auto", (CopyHolder("pi", True, False, (COPY,), needs_other_kit=True),))
 
 
 @pytest.fixture
@@ -57,7 +58,9 @@ def test_stopped_member_lists_its_copy_and_notices_damage(certmesh, backed_up):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("copies", "state"), [(KEPT, "ok"), (BackupCopies("auto"), "warn")])
+@pytest.mark.parametrize(
+    ("copies", "state"), [(KEPT, "ok"), (OLD_KIT, "warn"), (BackupCopies("auto"), "warn")]
+)
 def test_drill_warns_unless_another_disk_has_a_backup(certmesh, backed_up, copies, state):
     paths, _ = backed_up
     paths.run.mkdir(mode=0o700, exist_ok=True)

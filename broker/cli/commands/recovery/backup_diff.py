@@ -78,7 +78,8 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
     except MeshError as error:
         return DrillCheckResult(name, "skip", f"cannot list the copies: {error.detail}", error.hint)
     copies = view.backup_copies
-    if copies and any(holder.is_keeper and holder.copies for holder in copies.holders):
+    keepers = [one for one in copies.holders if one.is_keeper and one.copies] if copies else []
+    if any(not keeper.needs_other_kit for keeper in keepers):
         return DrillCheckResult(name, "ok", backup_copies.describe(copies, view.now))
     if any(line.state == "ready" for line in standby_text.list_standbys(view.standbys)):
         return DrillCheckResult(name, "ok", "another key holder has the CA too")
@@ -87,6 +88,8 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
     detail = (
         "every backup that certmesh knows of is on the CA's own disk, and would be lost with it"
     )
+    if keepers:
+        detail = "the current recovery kit does not open the members' copies"
     command = "backup copies" if copies and copies.mode != "off" else "backup copies auto"
     hint = f"test a backup on other storage, or let members keep one: {ctx.format_command(command)}"
     return DrillCheckResult(name, "warn", detail, hint)
