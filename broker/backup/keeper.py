@@ -16,6 +16,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.errors import BackupRejectedError, MeshError, StorageError
+from broker.node import held_copies
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.text import TEXT_LENGTH_MAX
@@ -190,6 +191,5 @@ def _update_report(backups: BackupState) -> None:
     if listing != keeper.listing and membership is not None:
         keeper.listing = listing
         keeper.held = copy_store.describe(listing, membership.mesh_id)
-    backups.node.own_copies = CopyReport(
-        keeper.held[:HELD_COPIES_MAX], keeper.failure[:TEXT_LENGTH_MAX]
-    )
+    report = CopyReport(keeper.held[:HELD_COPIES_MAX], keeper.failure[:TEXT_LENGTH_MAX])
+    held_copies.set_own_report(backups.node, report)

@@ -1,7 +1,11 @@
-"""The backup copies that members have reported to this key holder."""
+"""The backup copies that members report in their heartbeats."""
 
 from broker.node.state import NodeState
 from broker.wire.backup_copies import CopyReport, HeldCopy
+
+
+def set_own_report(node: NodeState, report: CopyReport) -> None:
+    node.own_copies = report
 
 
 def get_report(node: NodeState, member_id: str) -> CopyReport:

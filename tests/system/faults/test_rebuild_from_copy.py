@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from tests.support.faults.runbook import RunbookRunner, read_runbook_scenario_commands
 from tests.support.polling import eventually
-from tests.system.faults.runbook import RunbookRunner, read_runbook_scenario_commands
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(600)]
 

@@ -11,12 +11,12 @@ from tests.support.documented_commands import (
     DocumentedCommand,
     extract_console_code_blocks,
 )
-from tests.support.polling import eventually
-from tests.system.faults.runbook import (
+from tests.support.faults.runbook import (
     RunbookRunner,
     read_runbook,
     read_runbook_scenario_commands,
 )
+from tests.support.polling import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh]
 

@@ -15,9 +15,9 @@ from broker.cli.node.readiness import accepts_tcp_connections
 from broker.runtime.exit_codes import Exit
 from broker.wire import codec
 from tests.support import sample_messages
+from tests.support.faults.runbook import ADDRESSES, RunbookRunner
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
-from tests.system.faults.runbook import ADDRESSES, RunbookRunner
 from tests.system.faults.skew.patched_releases import export_release
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]

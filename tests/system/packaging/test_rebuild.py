@@ -6,9 +6,9 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.faults.runbook import read_runbook_scenario_commands
 from tests.support.packaging.debian_package import needs_debian_host
 from tests.support.polling import eventually
-from tests.system.faults.runbook import read_runbook_scenario_commands
 from tests.system.packaging.home import HEAL_S, Home
 
 pytestmark = [pytest.mark.timeout(1500), *needs_debian_host, pytest.mark.long]

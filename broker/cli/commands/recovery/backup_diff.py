@@ -85,9 +85,7 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
         return DrillCheckResult(name, "ok", "another key holder has the CA too")
     if file.stat().st_dev != ctx.paths.data.stat().st_dev:
         return DrillCheckResult(name, "ok", "this file is on another file system than the CA")
-    detail = (
-        "every backup that certmesh knows of is on the CA's own disk, and would be lost with it"
-    )
+    detail = "every known backup is on the CA's own disk, and would be lost with it"
     if keepers:
         detail = "the current recovery kit does not open the members' copies"
     command = "backup copies" if copies and copies.mode != "off" else "backup copies auto"
