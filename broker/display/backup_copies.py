@@ -18,6 +18,12 @@ def describe(copies: BackupCopies | None, now: int) -> str:
     )
 
 
+def has_usable(copies: BackupCopies | None) -> bool:
+    """Return whether a keeper has a copy that the current recovery kit opens."""
+    holders = copies.holders if copies else ()
+    return any(one.is_keeper and one.copies and not one.needs_other_kit for one in holders)
+
+
 def describe_state(holder: CopyHolder) -> str:
     if not holder.is_keeper:
         return "no longer updated"

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from broker.display import standby_text
+from broker.display import backup_copies, standby_text
 from broker.display.health import list_reported_problems
 from broker.display.vocabulary import Tone
 from broker.text import abbreviate_list
@@ -44,6 +44,8 @@ def describe(view: StatusView) -> Survival:
     if not standbys and not others and node.role != "standby":
         is_alone = node.role == "primary" and view.member_count <= 1
         hint = "" if is_alone else f"certmesh standby nominate HOST{there}"
+        if backup_copies.has_usable(view.backup_copies):
+            would_stop = f"If {primary} failed, the CA would be down until you restore it"
         return Survival(f"{would_stop}: it has no standby.", "plain", hint)
     if not standbys:
         text = (

@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from broker.display import survival
 from broker.runtime.exit_codes import Exit
 from broker.wire.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
 from tests.support.cli import sample_views
@@ -30,6 +31,12 @@ def backed_up(home):
 @pytest.mark.parametrize("choice", ["a b c", "auto pi", "pi off"])
 def test_ambiguous_choice_is_refused(certmesh, choice):
     assert certmesh("backup", "copies", *choice.split()).status == Exit.USAGE
+
+
+@pytest.mark.parametrize("copies", [KEPT, OLD_KIT, BackupCopies("auto"), None])
+def test_lone_primary_is_called_restorable_only_with_a_usable_copy(copies):
+    view = sample_views.status(standbys=(), backup_copies=copies)
+    assert ("restore" in survival.describe(view).text) == (copies is KEPT)
 
 
 def test_turning_copies_on_names_the_risk_and_any_failure(certmesh, console):

@@ -78,15 +78,14 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
     except MeshError as error:
         return DrillCheckResult(name, "skip", f"cannot list the copies: {error.detail}", error.hint)
     copies = view.backup_copies
-    keepers = [one for one in copies.holders if one.is_keeper and one.copies] if copies else []
-    if any(not keeper.needs_other_kit for keeper in keepers):
+    if backup_copies.has_usable(copies):
         return DrillCheckResult(name, "ok", backup_copies.describe(copies, view.now))
     if any(line.state == "ready" for line in standby_text.list_standbys(view.standbys)):
         return DrillCheckResult(name, "ok", "another key holder has the CA too")
     if file.stat().st_dev != ctx.paths.data.stat().st_dev:
         return DrillCheckResult(name, "ok", "this file is on another file system than the CA")
     detail = "every known backup is on the CA's own disk, and would be lost with it"
-    if keepers:
+    if copies and any(holder.needs_other_kit for holder in copies.holders):
         detail = "the current recovery kit does not open the members' copies"
     command = "backup copies" if copies and copies.mode != "off" else "backup copies auto"
     hint = f"test a backup on other storage, or let members keep one: {ctx.format_command(command)}"
