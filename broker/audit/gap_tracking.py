@@ -5,12 +5,15 @@ from broker.core.batch import Batch
 from broker.errors import LedgerDamagedError
 from broker.failover import recovery_reviews
 from broker.ledger.ledger import Ledger
-from broker.node import former_primaries, gaps
+from broker.node import former_primaries, gaps, presence
 from broker.node.former_primaries import Succession
 from broker.units import Millis
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import MergeConflictReviewed
 from broker.wire.facts_failover import GAP_ACTOR, RECOVERY_CAUSES, RESTORE_CAUSE
+
+RECONNECT_TIMEOUT_S = 300
+"""Hosts find a restored primary at a new address within two minutes."""
 
 
 def update(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
@@ -21,11 +24,27 @@ def update(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
     try:
         _open_for_earlier_releases(audit, batch, now_ms)
         _open_for_later_heads(audit, batch)
+        _finish_checking_restore(audit, batch)
         for gap in gaps.list_open(audit.ledger):
             if _is_filled(audit, gap):
                 batch.append(MergeConflictReviewed(gap.review.review_id), GAP_ACTOR)
     except LedgerDamagedError as error:
         audit.damage = error.detail
+
+
+def _finish_checking_restore(audit: AuditState, batch: Batch) -> None:
+    """End the doubt once a host has reported its head, or record it as a gap if none does."""
+    node, ledger = audit.node, audit.ledger
+    restored_at = gaps.get_unchecked_restore(ledger)
+    if restored_at is None:
+        return
+    others = (key for key, host in ledger.list_active_member_ids_and_hosts() if host != node.host)
+    if any(presence.has_reported_since(node, key, restored_at + 1) for key in others):
+        gaps.mark_restore_checked(batch)
+    elif batch.now - restored_at > RECONNECT_TIMEOUT_S:
+        restore = former_primaries.list_successions(ledger)[-1]
+        gaps.open_once(ledger, batch, restore, "no other host reconnected after the restore")
+        gaps.mark_restore_checked(batch)
 
 
 def _list_missing_heads(audit: AuditState) -> list[tuple[gaps.Head, str]]:

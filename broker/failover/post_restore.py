@@ -202,6 +202,8 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
         succession = former_primaries.list_successions(failover.ledger)[-1]
         evidence = gap if answered else "no other host could say what followed the restored backup"
         gaps.open_once(failover.ledger, batch, succession, evidence, head)
+    else:
+        gaps.mark_restore_unchecked(batch, term)  # a bundle's head may be old; heartbeats will tell
     if rolled_back:
         return
     restored_services.open_reviews(failover, batch, restore.mark.was, services)

@@ -26,6 +26,7 @@ from broker.wire.facts_failover import (
 )
 
 REVIEWS_SCANNED_MAX = 5_000
+LOCAL_UNCHECKED_RESTORE = "unchecked-restore"
 
 
 class Head(NamedTuple):
@@ -75,9 +76,28 @@ def list_open(ledger: Ledger) -> list[Gap]:
     ]
 
 
+def get_unchecked_restore(ledger: Ledger) -> UnixSeconds | None:
+    """Return the time of a restore whose journal no host has compared with its own head yet."""
+    raw = ledger.get_local_value(LOCAL_UNCHECKED_RESTORE)
+    if not raw:
+        return None
+    term, at = map(int, raw.split())
+    return UnixSeconds(at) if term == ledger.term else None
+
+
+def mark_restore_unchecked(batch: Batch, term: int) -> None:
+    batch.set_node_local_value(LOCAL_UNCHECKED_RESTORE, f"{term} {batch.now}".encode())
+
+
+def mark_restore_checked(batch: Batch) -> None:
+    batch.set_node_local_value(LOCAL_UNCHECKED_RESTORE, b"")
+
+
 def find_open(ledger: Ledger) -> OpenGaps:
     """Return whether the CA may have lost records, and why."""
     restores, losses, unmerged = [], [], set()
+    if unchecked_at := get_unchecked_restore(ledger):
+        restores.append(unchecked_at)
     for gap in list_open(ledger):
         if gap.end.value in RECOVERY_CAUSES:
             restores.append(gap.end.at)

@@ -104,6 +104,12 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
             f"the CA's records may have a gap{until}: certmesh review list",
             hosts[0] if hosts else "",
         )
+    elif gaps.get_unchecked_restore(ledger):
+        yield Problem(
+            ProblemCode.RESTORE_CHECKING,
+            "the restored CA cannot tell whether it has lost changes until another host "
+            "reconnects; check again in two minutes: certmesh status",
+        )
     others = len(services) + sum(rule in GAP_RULES | THEFT_RULES for rule in rules)
     if conflicts := conflicts - others:
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"

@@ -369,7 +369,7 @@ class ProblemCode(StrEnum):
     """A worker runs a different version than the broker."""
 
     RESTORE_CHECKING = "restore.checking"
-    """A restored node is asking the others whether it may be the primary."""
+    """A restored node is asking the others whether it may be the primary, or what it has lost."""
     RESTORE_INCOMPLETE = "restore.incomplete"
     """Some hosts did not answer after a restore, so changes may be missing."""
     RESTORE_PRIMARY_SILENT = "restore.primary_silent"

@@ -230,3 +230,21 @@ def test_copy_that_adds_only_the_row_of_the_backup_opens_no_gap(make_mesh, monke
     copy = make_copy(mesh)
     monkeypatch.setattr(held_copies, "list_held", lambda _: {"nas": (copy,)})
     assert not has_gap(restore(mesh, backup))
+
+
+@pytest.mark.parametrize("reconnects", [False, True])
+def test_restore_is_in_doubt_until_a_host_has_reported_its_head(make_mesh, monkeypatch, reconnects):
+    mesh = make_mesh("nas")
+    mesh.run(3_000)
+    backup = take_backup(mesh["atlas"].broker)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(mesh), "send_heartbeats", lambda *_: None)
+        atlas = restore(mesh, backup)
+        problems = atlas.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+        assert "restore.checking" in [one.code for one in problems]
+        assert atlas.ask(Service.CONSOLE, ListAccess("dora"), AccessView).restored_at
+    if not reconnects:
+        mesh["nas"].down = True
+        mesh.clock.advance(300_000)
+    mesh.run(5_000)
+    assert has_gap(atlas) != reconnects
