@@ -298,9 +298,6 @@ def test_revoking_a_name_covers_a_token_that_the_failed_primary_did_not_replicat
     with pytest.raises(NotFoundError) as repeated:
         revoke_api_token(birch)
     assert repeated.value.already
-    with pytest.raises(NotFoundError) as unknown:
-        revoke_api_token(birch, "other")
-    assert "atlas" in unknown.value.hint
     create_token(birch, secret="replacement")
     atlas.down = False
     mesh.cuts.clear()
@@ -310,6 +307,19 @@ def test_revoking_a_name_covers_a_token_that_the_failed_primary_did_not_replicat
             authenticate_api_token(node, "unreplicated")
         for secret in ("other", "replacement"):
             assert authenticate_api_token(node, secret).state == "active"
+
+
+@pytest.mark.long
+def test_unknown_name_points_to_the_former_primary_while_a_gap_is_open(make_mesh) -> None:
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    mesh.run(3_000)
+    stop_primary_and_await_failover(mesh)
     with pytest.raises(NotFoundError) as unknown:
-        revoke_api_token(birch, "typo")
+        revoke_api_token(mesh["birch"], "other")
+    assert "atlas" in unknown.value.hint
+    mesh["atlas"].down = False
+    mesh.run(15_000)
+    with pytest.raises(NotFoundError) as unknown:
+        revoke_api_token(mesh["birch"], "typo")
     assert "atlas" not in unknown.value.hint
