@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.challenges import ACMEAuthorizationState, ChallengeKind
@@ -340,6 +341,7 @@ class CreateGuestEABCredentials(APIRequest["GuestEABCredentials"], frozen=True, 
     operator: Text = ""
     below: tuple[Text, ...] = ()
     own_guests_only: bool = False
+    person: Person = ""
 
 
 @with_schema_name("GuestInvitation")

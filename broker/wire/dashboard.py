@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
 from broker.wire.enrollment import IssuedCertificateChain
@@ -55,6 +56,7 @@ class GrantDashboardAccess(APIRequest[DashboardAccess], frozen=True, tag="grant-
 
     `csr` adds a new certificate and `serial` an existing one. Empty `scopes` keep the person's
     current ones. A `lifetime_s` of 0 keeps the guest's lifetime, which starts as one year.
+    `person` is the label of the device, and `owner` is whose device it is.
     """
 
     person: Host
@@ -63,6 +65,7 @@ class GrantDashboardAccess(APIRequest[DashboardAccess], frozen=True, tag="grant-
     serial: Hex = ""
     lifetime_s: Count = 0
     operator: Text = ""
+    owner: Person = ""
 
 
 @endpoint(

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Literal
 
+from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
 from broker.wire.enrollment import IssuedCertificateChain
@@ -178,6 +179,7 @@ class IssueGuestCertificate(APIRequest["GuestCertificateIssued"], frozen=True, t
     way: Text = "csr"
     operator: Text = ""
     own_guests_only: bool = False
+    person: Person = ""
 
 
 @with_schema_name("GuestIssued")

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from broker.wire import ids, ssh_trust
+from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, Request
 from broker.wire.policy import LifetimeS
@@ -94,6 +95,7 @@ class SignSSHUserKey(APIRequest["SSHUserCertificate"], frozen=True, tag="sign-ss
     roles: Roles
     lifetime_s: LifetimeS = USER_LIFETIME_S
     operator: ids.Text = ""
+    person: Person = ""
 
 
 class SSHCertificateEntry(Body, frozen=True):

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, Message, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Scope, Text, UnixSeconds
@@ -18,6 +19,7 @@ class CreateAPITokenBody(Body, frozen=True):
     name: Annotated[str, Meta(min_length=1, max_length=64, pattern=r"^[a-z0-9][a-z0-9._-]*$(?!\n)")]
     scopes: Scopes
     ttl_s: Annotated[int, Meta(ge=0, le=366 * 86_400)] = 0
+    person: Person = ""
 
 
 class CreateToken(Request, frozen=True, tag="create-token"):
@@ -28,6 +30,7 @@ class CreateToken(Request, frozen=True, tag="create-token"):
     scopes: Scopes
     ttl_s: Count
     operator: Text
+    person: Person = ""
 
 
 class TokenView(Reply, frozen=True, tag="token-view"):

@@ -1,0 +1,83 @@
+"""Messages about who owns a device, an SSH key or an API token."""
+
+from enum import StrEnum
+from typing import Annotated
+
+from msgspec import Meta
+
+from broker.wire.api import APIRequest, endpoint
+from broker.wire.base import Body, Reply
+from broker.wire.ids import Count, Host, Text
+
+Person = Annotated[str, Meta(max_length=253)]
+"""The name or email address of an owner, or empty for none."""
+
+
+class AccessKind(StrEnum):
+    """What gives access. A dashboard grant is part of a device, and ends with it."""
+
+    DEVICE = "device"
+    SSH_USER = "ssh-user"
+    TOKEN = "token"
+    SIGN_IN = "sign-in"
+    SESSION = "session"
+    HOST = "host"
+    SERVICE = "service"
+
+
+OWNABLE_KINDS = (AccessKind.DEVICE, AccessKind.SSH_USER, AccessKind.TOKEN)
+KIND_NOUNS = {
+    AccessKind.DEVICE: "device",
+    AccessKind.SSH_USER: "SSH user",
+    AccessKind.TOKEN: "API token",
+    AccessKind.SIGN_IN: "person",
+    AccessKind.SESSION: "dashboard session",
+    AccessKind.HOST: "host",
+    AccessKind.SERVICE: "service",
+}
+"""The values of `Access.what`, which older clients compare."""
+
+
+@endpoint("POST /v1/owners", "Set the owner of a device, SSH user or API token.", scope="admin")
+class SetOwner(APIRequest["OwnerChange"], frozen=True, tag="set-owner"):
+    """Record whose access this is, which grants nothing. An empty `person` removes the owner.
+
+    `access_kind` may be null if only one kind has this name. A token or session can only give an
+    owner to a device that has none.
+    """
+
+    access_kind: AccessKind | None
+    name: Host
+    person: Person
+    operator: Text = ""
+    by_token_or_session: bool = False
+
+
+class OwnerChange(Reply, frozen=True, tag="owner-change"):
+    """The owner after the request. `changed` is false if it was the same before."""
+
+    access_kind: AccessKind
+    name: Text
+    person: Person
+    changed: bool
+
+
+@endpoint("GET /v1/owners", "List who has access, and with what.", scope="admin")
+class ListOwners(APIRequest["OwnersView"], frozen=True, tag="list-owners"):
+    """List client devices, owned servers, SSH users, API tokens, sign-ins and sessions."""
+
+
+class OwnedAccess(Body, frozen=True):
+    """Access and its owner, if any. `detail` describes its roles or scopes for display."""
+
+    kind: AccessKind
+    name: Text
+    person: Text = ""
+    detail: Text = ""
+
+
+class OwnersView(Reply, frozen=True, tag="owners-view"):
+    """Up to 1,000 of `total` entries, ordered by person, with unowned access at the end."""
+
+    access: tuple[OwnedAccess, ...]
+    total: Count = 0
