@@ -1,9 +1,11 @@
 """Messages that say where revocations hold, and what access a name still has."""
 
 import re
+from typing import Literal
 
 from broker.units import UnixSeconds
 from broker.wire import ids
+from broker.wire.access import AccessKind
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply
 
@@ -54,16 +56,28 @@ def has_word(label: str, name: str) -> bool:
     return re.search(rf"(^|[-_. ]){re.escape(name)}($|[-_.@ ])", label, re.IGNORECASE) is not None
 
 
+Match = Literal["owned", "exact", "similar"]
+
+
 class Access(Body, frozen=True):
     """Something that gives access, and the arguments of the `certmesh` command that ends it.
 
-    If `host` is set, the command must run there.
+    If `host` is set, the command must run there. `person` is its owner, if it has one, and `match`
+    says why it is listed. `kind` is null only from a primary that runs 0.4.0.
     """
 
     what: ids.Text
     name: ids.Text
     command: ids.Text
     host: ids.Text = ""
+    kind: AccessKind | None = None
+    person: ids.Text = ""
+    match: Match = "similar"
+
+    @property
+    def key(self) -> str:
+        """Identifies this entry in `EndAccess.confirmed`."""
+        return f"{self.kind}:{self.name}"
 
 
 class AccessView(Reply, frozen=True, tag="access-view"):
@@ -95,3 +109,65 @@ class EnforcementReport(Body, frozen=True):
     ssh_clients: Reach | None = None
     unmerged: tuple[ids.Host, ...] | None = None
     former_hosts: tuple[ids.Host, ...] | None = None
+
+
+class CheckReach(Body, frozen=True):
+    """The checking nodes with the new CRL, and the online and offline ones without it.
+
+    A `bypassed` node has it, but one of its sites does not ask the check. `unverified` are
+    those of `enforcing` whose sites have not all been seen to ask it.
+    """
+
+    enforcing: tuple[str, ...] = ()
+    lacking: tuple[str, ...] = ()
+    away: tuple[str, ...] = ()
+    bypassed: tuple[str, ...] = ()
+    unverified: tuple[str, ...] = ()
+
+
+class RecordGap(Body, frozen=True):
+    """Why the CA may have no record of some access. The fields are those of `AccessView`."""
+
+    restored_at: UnixSeconds | None = None
+    primary_lost_at: UnixSeconds | None = None
+    unmerged: tuple[ids.Host, ...] = ()
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether there are records that no former primary can return."""
+        return bool(self.restored_at or self.primary_lost_at)
+
+    @property
+    def is_open(self) -> bool:
+        return self.is_permanent or bool(self.unmerged)
+
+
+@endpoint(
+    "GET /v1/revocation-report",
+    "Show which hosts, proxies and SSH servers enforce every revocation so far.",
+    scope="read",
+    fixed={"name": ""},
+)
+@endpoint(
+    "GET /v1/revocation-report/{name}",
+    "Show where revocations are enforced, and what access a name still has.",
+    scope="admin",
+)
+class GetRevocationReport(APIRequest["RevocationReport"], frozen=True, tag="get-revocation-report"):
+    """Ask where every revocation so far is enforced, and what access `name` still has."""
+
+    name: ids.Text = ""
+
+
+class RevocationReport(Reply, frozen=True, tag="revocation-report"):
+    """The verdict after a revocation. `checks` names the hosts that `enforcement.proxies` counts.
+
+    `unreported` hosts may run the revocation check, but have not said so. `searched`, `gap` and
+    `enforcement.other_access` are set only if the request had a name.
+    """
+
+    enforcement: EnforcementReport
+    checks: CheckReach | None = None
+    unreported: tuple[ids.Host, ...] = ()
+    searched: tuple[ids.Text, ...] = ()
+    gap: RecordGap = RecordGap()
