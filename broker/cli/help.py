@@ -11,6 +11,10 @@ import click
 
 from broker.display import renamed_commands
 
+_RARE_SERVICE_OPTIONS = (
+    "--share --group-readable --pkcs12 --run-as --crl-reload --require-crl-test --reset-crl-test "
+    "--key --dns-common-name --probe-interval --probe-wait --hook-timeout"
+)
 ADVANCED: Mapping[str, str] = {
     "": "acme hook enrollment peers drill review worker open events audit token bugreport "
     "service reload sync ps ledger completion version "
@@ -22,6 +26,8 @@ ADVANCED: Mapping[str, str] = {
     "backup restore": "--unsigned --pin --node-name --listen --enroll-port --mesh-port --setting",
     "ca": "slot root-key share-root-key request install rollover destroy",
     "cert": "needs-renewal",
+    "cert add": f"--remove-name --use {_RARE_SERVICE_OPTIONS}",
+    "cert edit": _RARE_SERVICE_OPTIONS,
     "config": "path init schema",
     "hook": "allow",
     "hook add": "--event --timeout --retries",
@@ -53,7 +59,12 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "trust page": ("trust page --enable",),
     "cert add": (
         "cert add wiki --name wiki.home.arpa --for nginx",
-        "cert add wiki --name wiki.home.arpa -- systemctl reload wiki",
+        "cert add ha --name ha.home.arpa --container ha --probe 8123",
+        "cert add app --name app.home.arpa --to /etc/ssl/app --user app --reload app --probe 8443",
+    ),
+    "cert edit": (
+        "cert edit wiki --add-name docs.home.arpa",
+        "cert edit wiki --probe 8443",
     ),
     "cert grant": ("cert grant web --to nas --name web.home.arpa",),
     "login revoke": ("login revoke alice --dry-run",),

@@ -236,16 +236,22 @@ ANSWERS: dict[str, Shape] = {
         | {"checks": CheckReach | None}
         | CHANGED,
     ),
-    "cert-add": (
-        None,
-        {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
-        | {"advice": str, "settings": str, "changes": list[str]}
-        | CHANGED,
+    **dict.fromkeys(
+        ("cert-add", "cert-edit"),
+        (
+            None,
+            {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
+            | {"advice": str, "settings": str, "changes": list[str]}
+            | CHANGED,
+        ),
     ),
     "cert-remove": (None, {"service": str, "state": str, "revoked": bool} | CHANGED),
     "cert-list": (None, {"services": list[SERVICE_CERTIFICATE]}),  # type: ignore[valid-type]  # created by defstruct
     "cert-list-services": (None, {"services": list[MESH_SERVICE]}),  # type: ignore[valid-type]  # created by defstruct
-    "cert-show-service": (MESH_SERVICE, {"refusal": make_optional_field_type(str)} | SITES),
+    "cert-show-service": (
+        MESH_SERVICE,
+        dict.fromkeys(("refusal", "add_command"), make_optional_field_type(str)) | SITES,
+    ),
     "cert-grant": (guests.GuestView, CHANGED),
     "cert-revoke-service": (None, {"service": str, "host": str} | CHANGED),
     "cert-list-all": (None, {"certificates": list[inventory.CertificateListEntry]}),

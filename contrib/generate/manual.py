@@ -110,6 +110,8 @@ def _render_description(context: click.Context) -> Iterator[str]:
     for example in EXAMPLES.get(get_command_words(context), ()):
         yield from (".PP", _escape_groff(f"Example: certmesh {example}"))
     yield from _render_options(context, context.command.params)
+    if context.command.epilog:
+        yield from (".PP", _escape_groff(" ".join(context.command.epilog.split())))
 
 
 def _render_options(context: click.Context, params: Sequence[click.Parameter]) -> Iterator[str]:

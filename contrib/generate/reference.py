@@ -60,6 +60,8 @@ def render_cli_command_reference() -> str:
             parts += ["```text", *(f"certmesh {example}" for example in examples), "```", ""]
         if own := _render_options_table(command.params, context):
             parts += [own, ""]
+        if command.epilog:
+            parts += [command.epilog, ""]
     return "\n".join(parts).rstrip()
 
 

@@ -3,7 +3,7 @@
 import os
 import re
 from ipaddress import ip_address
-from typing import Any, get_args
+from typing import Any, NamedTuple, get_args
 
 import click
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.probe_option import NO_PROBE, probe_option
 from broker.cli.service import hook_problems, polkit
+from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.user_files import expand_user_path
 from broker.clock import wall_clock_s
 from broker.deploy.containers import Container
@@ -50,46 +51,71 @@ _REQUIRED_WITH = (
 )
 
 
-@click.command("add", cls=CommandWithGlobalOptions)
+class Request(NamedTuple):
+    """What `cert add` or `cert edit` asks for, besides the configuration.
+
+    Attributes:
+        keeps_setup: The directory and the root helper stay as they are.
+        keeps_command: COMMAND was read from the node's file, so root must not grant it anything.
+    """
+
+    removed: tuple[str, ...]
+    share: bool
+    preset: str | None
+    container: Container | None
+    is_edit: bool = False
+    keeps_setup: bool = False
+    keeps_command: bool = False
+
+
+@click.command(
+    "add",
+    cls=CommandWithGlobalOptions,
+    epilog="To change a service, use `certmesh cert edit`; repeating `cert add` replaces all its "
+    "options. A new name needs approval, except on the primary or a standby.\n\n"
+    "Exit status: 0 done, 3 the service does not use the files yet, 7 name refused, 9 waiting for "
+    "approval or not deployed.",
+)
 @click.argument("label", metavar="SERVICE")
-@click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--name", "names", multiple=True, metavar="NAME", help="Name to include. Repeatable.")
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
 @click.option(
-    "--remove-name",
-    "removed",
+    "--name",
+    "names",
     multiple=True,
     metavar="NAME",
-    help="Give up this name, and replace the certificate that has it. Repeatable.",
+    help="DNS name or IP address that clients use. Repeatable.",
 )
-@share_option
 @click.option(
     "--for",
     "preset",
     type=click.Choice(tuple(presets.load())),
-    help="Use this program's usual directory, owner, unit and port, and print its configuration.",
+    metavar="PROGRAM",
+    help=f"Use the usual settings for one of: {', '.join(presets.load())}.",
 )
 @click.option(
-    "--use", type=click.Choice(("server", "client")), help="Certificate usage (default: server)."
+    "--container",
+    default="",
+    metavar="NAME",
+    help="Restart this Docker or Podman container after each renewal, or run COMMAND in it.",
+)
+@probe_option(
+    "Keep checking that this port serves the certificate, or with none, no port. Repeatable.",
+    is_service=True,
 )
 @click.option(
     "--to",
     "place",
     default="",
     metavar="DIR",
-    help="Copy the certificate, key, CA and CRL to DIR, which is created if needed.",
+    help="Put fullchain.pem, key.pem and the CA's files here. With --for or --container, "
+    "the default is usually /etc/ssl/certmesh/SERVICE.",
 )
 @click.option(
     "--user",
     "owner",
     default="",
     metavar="USER[:GROUP]",
-    help="Owner of the copies, by name or number.",
-)
-@click.option("--group-readable", is_flag=True, help="Let the group read the copies, even the key.")
-@click.option(
-    "--pkcs12",
-    is_flag=True,
-    help=f"Also write {KEYSTORE}, {TRUSTSTORE} and their password, for Java.",
+    help="Let this user read the key. Takes names or numbers.",
 )
 @click.option(
     "--reload",
@@ -105,10 +131,21 @@ _REQUIRED_WITH = (
     help="Restart this systemd unit after each renewal. Repeatable.",
 )
 @click.option(
-    "--container",
-    default="",
+    "--remove-name",
+    "removed",
+    multiple=True,
     metavar="NAME",
-    help="Restart this Docker or Podman container after each renewal, or run COMMAND in it.",
+    help="Give up this name, and replace the certificate that has it. Repeatable.",
+)
+@share_option
+@click.option(
+    "--use", type=click.Choice(("server", "client")), help="Certificate usage (default: server)."
+)
+@click.option("--group-readable", is_flag=True, help="Let the group read the copies, even the key.")
+@click.option(
+    "--pkcs12",
+    is_flag=True,
+    help=f"Also write {KEYSTORE}, {TRUSTSTORE} and their password, for Java.",
 )
 @click.option(
     "--run-as", default="", help="Run COMMAND as this user. A system service allows only root."
@@ -139,10 +176,6 @@ _REQUIRED_WITH = (
     is_flag=True,
     help="Use the first DNS name as the common name, for devices that check nothing else.",
 )
-@probe_option(
-    "Keep checking that this port serves the certificate, or with none, no port. Repeatable.",
-    is_service=True,
-)
 @click.option(
     "--probe-interval",
     type=DURATION,
@@ -164,23 +197,15 @@ _REQUIRED_WITH = (
 def add(
     ctx: CLIContext, /, *, preset: str | None, share: bool, removed: tuple[str, ...], **options: Any
 ) -> int:
-    """Give a service or a device its own certificate, and keep it deployed.
+    """Give a service a certificate, and keep it deployed.
 
-    Example:  sudo certmesh cert add web --name web.home.arpa --for nginx
-
-    Example:  sudo certmesh cert add ha --name ha.lan --container homeassistant --probe 8123
-
-    Without --for, name the directory, owner, unit and port with --to, --user, --reload and --probe,
-    or give a COMMAND that makes the service load the files. On a plain host, new names wait
-    for an operator's approval. Repeat the command to change names or replace its options.
-
-    Exits with status 3 if the files are in place but the service does not use them yet.
+    This host renews it, reloads the service, and checks its port. SERVICE is what you will call it
+    in other commands. COMMAND, after --, is another way to make it load the files.
     """
-    container = _complete_options(ctx, options, preset)
-    config = _build_config(options)
-    removed = _normalize_removed_names(removed, config)
-    api = ctx.create_api_client()
-    service = certs.ServiceFiles.open(ctx, api, config.label)
+    container = complete_options(ctx, options, preset)
+    config = build_config(options)
+    removed = normalize_removed_names(removed, config)
+    service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), config.label)
     service_names.clear_withdrawn(ctx, service, config.place)
     previous, before = service.read_config(), service.read_leaf()
     service_changes.require_still_deployed(config, previous, before, removed)
@@ -189,38 +214,34 @@ def add(
         config, previous, before, read_sites(service.path) or (), removed
     )
     service_changes.confirm_omissions(ctx, config, previous if previous and before else config)
-    config, steps = destination.plan(ctx, config, previous)
+    return apply(ctx, service, config, Request(removed, share, preset, container))
+
+
+def apply(
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig, request: Request
+) -> int:
+    """Obtain the names, set up this host, deploy, and print the result. Return the exit status."""
+    previous, before = service.read_config(), service.read_leaf()
+    names, removed, container = config.names, request.removed, request.container
+    config, steps = (config, []) if request.keeps_setup else _plan(ctx, service, config, previous)
     config = replace(config, changed_at=wall_clock_s())
-    if config.place:
-        host_dir = ctx.paths.certificates / service.host
-        destination.require_no_unrelated_files_overwritten(
-            config, config.names, list_configs(service.directory), host_dir
-        )
-    is_granted = not (config.names or config.use == "client") or service_grants.try_grant(
-        api, config, service.host, share=share
-    )
-    if share and not is_granted:
-        ctx.screen.print_note("on this host, a shared name still needs an operator's approval")
+    is_granted = _try_grant(ctx, service, config, request)
     status = None
     if previous and before and not is_granted and not set(config.names) <= set(before.names):
         status, removed = service_names.request_more(ctx, service, config, previous, removed)
     destination.apply(ctx, steps)
-    _update_polkit_rule(ctx, config, previous)
+    if not request.keeps_command:
+        _update_polkit_rule(ctx, config, previous)
     output.warn_about_copies(ctx, config, previous)
     if container and not ctx.json:
         service_container.print_notes(ctx, config, container)
     config = replace(config, names=() if is_granted else config.names)
     is_same = previous is not None and previous.options == config.options
     status = _deploy(ctx, service, config, removed, status if is_same else None)
-    leaf = _require_deployed(ctx, service, config, status, tuple(options["names"]))
+    leaf = _require_deployed(ctx, service, config, status, names)
     assert status is not None
     report = status.report
-    instructions = presets.Instructions("")
-    if preset:
-        with run_as_root_if_started_as_root():
-            instructions = presets.load()[preset].build_instructions(config, leaf.names)
-    elif container:
-        instructions = service_container.build_instructions(config, container)
+    instructions = _build_instructions(config, leaf, request.preset, container)
     changes = (
         service_changes.list_changes(previous, config, before.names, leaf.names)
         if previous and before
@@ -230,13 +251,58 @@ def add(
         payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
         changed = leaf != before or not is_same
-        ctx.screen.print_json_at_end("cert-add", payload | {"changed": changed, "changes": changes})
+        schema = "cert-edit" if request.is_edit else "cert-add"
+        ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
     else:
         output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
         for change in changes:
             ctx.screen.line(f"changed {change}")
-    output.warn_about_ineffective_options(ctx, service, config, options["names"], leaf)
-    return output.print_next_steps(ctx, service, config, report, preset, instructions)
+    if not request.is_edit:
+        output.warn_about_ineffective_options(ctx, service, config, names, leaf)
+    return output.print_next_steps(ctx, service, config, report, request.preset, instructions)
+
+
+def _plan(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    previous: ServiceCertificateConfig | None,
+) -> tuple[ServiceCertificateConfig, list[UndoableStep]]:
+    config, steps = destination.plan(ctx, config, previous)
+    if config.place:
+        host_dir = ctx.paths.certificates / service.host
+        destination.require_no_unrelated_files_overwritten(
+            config, config.names, list_configs(service.directory), host_dir
+        )
+    return config, steps
+
+
+def _try_grant(
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig, request: Request
+) -> bool:
+    """Grant the names if this host may, and return whether nothing is left to ask for."""
+    if not config.names and (request.is_edit or config.use != "client"):
+        return True
+    api = ctx.create_api_client()
+    is_granted = service_grants.try_grant(api, config, service.host, share=request.share)
+    if request.share and not is_granted:
+        ctx.screen.print_note("on this host, a shared name still needs an operator's approval")
+    return is_granted
+
+
+def _build_instructions(
+    config: ServiceCertificateConfig,
+    leaf: LeafSummary,
+    preset: str | None,
+    container: Container | None,
+) -> presets.Instructions:
+    instructions = presets.Instructions("")
+    if preset:
+        with run_as_root_if_started_as_root():
+            instructions = presets.load()[preset].build_instructions(config, leaf.names)
+    elif container:
+        instructions = service_container.build_instructions(config, container)
+    return instructions
 
 
 def _deploy(
@@ -257,11 +323,11 @@ def _deploy(
     return status
 
 
-def _complete_options(
+def complete_options(
     ctx: CLIContext, options: dict[str, Any], preset: str | None
 ) -> Container | None:
     """Add what follows from --for, --container and --run-as. Return the container, if any."""
-    _combine_unit_options(options)
+    combine_unit_options(options)
     options["root_command"] = ()
     has_no_probe = options["probes"] == NO_PROBE
     if has_no_probe:
@@ -276,7 +342,7 @@ def _complete_options(
     return container
 
 
-def _combine_unit_options(options: dict[str, Any]) -> None:
+def combine_unit_options(options: dict[str, Any]) -> None:
     """Replace the values of --reload and --restart with the fields of the configuration."""
     reload, restart = options.pop("reload"), options["restart"]
     if reload and restart:
@@ -306,13 +372,17 @@ def _choose_who_runs_command(ctx: CLIContext, options: dict[str, Any]) -> None:
         options["run_as"],
         hint="omit --run-as, or use: --run-as root -- runuser -u USER -- COMMAND",
     )
+    fill_in_root_defaults(options)
+
+
+def fill_in_root_defaults(options: dict[str, Any]) -> None:
     if options["root_command"] or options["container"]:
         # Root must not read from a directory in which the node could put symlinks.
         options["place"] = options["place"] or f"/etc/ssl/certmesh/{options['label']}"
         options["owner"] = options["owner"] or "root"
 
 
-def _build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
+def build_config(options: dict[str, Any]) -> ServiceCertificateConfig:
     """Validate the options of `cert add` against each other."""
     certs.check_label(options["label"])
     for name, option, alternatives, usage in _REQUIRED_WITH:
@@ -346,7 +416,7 @@ def _normalize_name(name: str) -> str:
         return normalize_dns_name(name)
 
 
-def _normalize_removed_names(
+def normalize_removed_names(
     names: tuple[str, ...], config: ServiceCertificateConfig
 ) -> tuple[str, ...]:
     names = tuple(map(_normalize_name, names))

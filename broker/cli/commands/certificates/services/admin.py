@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.commands import enforcement
-from broker.cli.commands.certificates.services import certs, site_rows
+from broker.cli.commands.certificates.services import certs, saved_options, site_rows
 from broker.cli.commands.guests.output import CRL_NOTE, print_step_after_grant
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
@@ -95,6 +95,10 @@ def _find_row(
     if host in {"", local.host} and name in local.list_labels():
         (row,) = certs.build_rows(ctx, local, [name])
         sites = site_rows.list_for_service(ctx.paths, ctx.settings, local.directory / name)
+        if config := replace(local, label=name).read_config():
+            config = saved_options.read_from_root(ctx, config) or config
+            names = row["names"] or config.names
+            row["add_command"] = saved_options.format_add_command(ctx, config, names)
         return {key: row[key] for key in row if key != "served"} | {"host": local.host}, sites
     rows = [r for r in _fetch_rows(api) if r["service"] == name and host in {"", r["host"]}]
     if not rows:
@@ -126,6 +130,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("names", ", ".join(row["names"]) or "-"),
                 ("valid until", row["not_after"] or "-"),
                 ("files", row["files"] or "-"),
+                *([("command", row["add_command"])] if "add_command" in row else ()),
                 *(site_rows.to_row(site, now) for site in sites or ()),
                 *([("last request", row["refusal"])] if row.get("refusal") else ()),
             ]

@@ -36,8 +36,8 @@ def require_still_deployed(
     )
     if (removed and is_reduced) or (is_ended and not set(config.names) <= set(leaf.names)):
         raise click.UsageError(
-            f"with these options, the new certificate would not reach {config.label}; also give "
-            "those that you added it with, such as --for, or --to and --reload"
+            f"with these options, the new certificate would not reach {config.label}; to change "
+            f"its names, use certmesh cert edit {config.label} with --add-name or --remove-name"
         )
 
 

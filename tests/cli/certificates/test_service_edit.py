@@ -1,0 +1,137 @@
+"""`cert edit` changes only what it is given, and never lets the node decide what root does."""
+
+import shlex
+from contextlib import nullcontext
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from broker.cli.api import service_grants
+from broker.cli.commands.certificates.services import add, destination, edit
+from broker.cli.commands.certificates.services.certs import ServiceFiles
+from broker.cli.service import hook_problems, polkit, root_helper
+from broker.deploy.messages import Destination
+from broker.runtime.exit_codes import Exit
+from tests.support.workers.service_cert_harness import ServiceCertHarness
+
+WIKI, DOCS = "wiki.home.internal", "docs.home.internal"
+EDIT = ("--json", "cert", "edit", "wiki")
+
+
+@pytest.fixture
+def worker(paths, settings):
+    return ServiceCertHarness(paths, settings)
+
+
+@pytest.fixture
+def wiki(worker, certmesh, home, monkeypatch):
+    """A deployed service, whose renewal worker runs whenever a command waits for it."""
+
+    def wait(service, *_):
+        worker.renew_due_and_get_error()
+        return service.read_status()
+
+    files = ServiceFiles("nas", worker.directory, "wiki")
+    monkeypatch.setattr(ServiceFiles, "open", lambda _, __, label="": replace(files, label=label))
+    monkeypatch.setattr(ServiceFiles, "wait", wait)
+    monkeypatch.setattr(service_grants, "try_grant", lambda *_, **__: False)
+    options = f"--to '{home}/my tls' --key p384 --group-readable --no-crl-reload --hook-timeout 90s"
+    words = shlex.split(f"cert add wiki --name {WIKI} {options} -- true 'a; $b'")
+    assert certmesh(*words).status == Exit.OK
+    return files
+
+
+@pytest.fixture
+def plan(wiki, monkeypatch):
+    """Act as root on an unprivileged node, and record what root would set up."""
+    monkeypatch.setattr(
+        edit, "run_as_root_if_started_as_root", lambda: nullcontext(enter_result=True)
+    )
+    monkeypatch.setattr(hook_problems, "is_root_node", lambda _: False)
+    monkeypatch.setattr(type(wiki), "wait", lambda *_: None)
+    monkeypatch.setattr(destination, "plan", Mock(side_effect=lambda _, config, __: (config, [])))
+    return destination.plan
+
+
+def test_added_name_keeps_every_option(wiki, worker, certmesh):
+    before, worker.names = wiki.read_config(), (WIKI, DOCS)
+    done = certmesh(*EDIT, "--add-name", DOCS)
+    assert (done.status, done.body.get("problems", [])) == (Exit.OK, [])
+    assert set(wiki.read_leaf().names) == {WIKI, DOCS}
+    assert wiki.read_config().options == before.options
+
+
+@pytest.mark.parametrize(
+    ("words", "changed"),
+    [
+        ("", {}),
+        ("--key p256", {"key": "p256"}),
+        ("--crl-reload", {"crl_reload": True}),
+        ("--unset group-readable", {"group_readable": False}),
+        ("-- echo", {"command": ("echo",)}),
+        ("--unset command", {"command": (), "crl_reload": None, "hook_timeout_ms": 30_000}),
+    ],
+)
+def test_only_given_options_change(wiki, certmesh, words, changed):
+    before = wiki.read_config().options
+    assert certmesh(*EDIT, *words.split()).status == Exit.OK
+    assert wiki.read_config().options == replace(before, **changed)
+
+
+@pytest.mark.parametrize(
+    "words",
+    ["--probe-wait 5s", "--run-as root", "--pkcs12 --unset pkcs12", "--reset-crl-test 443"],
+)
+def test_invalid_edit_changes_nothing(wiki, certmesh, words):
+    before = wiki.read_config()
+    assert certmesh(*EDIT, *words.split()).status == Exit.USAGE
+    assert wiki.read_config() == before
+
+
+def test_unknown_service_is_not_created(wiki, certmesh):
+    assert certmesh("--json", "cert", "edit", "git").body["code"] == "not_found"
+    assert wiki.list_labels() == ["wiki"]
+
+
+def test_name_of_a_container_needs_neither_root_nor_the_engine(wiki, plan, certmesh, monkeypatch):
+    monkeypatch.setattr(service_grants, "try_grant", grant := Mock(return_value=True))
+    before = replace(
+        wiki.read_config(), command=(), container="ha", engine="/x/docker", restart=True, helper="h"
+    )
+    wiki.save(before)
+    certmesh(*EDIT, "--add-name", DOCS)
+    assert (grant.call_args.args[1].names, plan.called) == ((DOCS,), False)
+    assert wiki.read_config().options == before.options
+
+
+def test_root_starts_from_its_own_record(wiki, plan, certmesh, home, monkeypatch):
+    recorded = Destination(str(home / "real"), "root", unit="wiki")
+    monkeypatch.setattr(root_helper, "find", lambda _: Mock(read_description=lambda _: recorded))
+    monkeypatch.setattr(polkit, "find_polkit_grant_for_command", grant := Mock())
+    wiki.save(replace(wiki.read_config(), run_as="root", root_command=("false",), unit="other"))
+    certmesh(*EDIT, "--pkcs12")
+    assert plan.call_args.args[1].destination == replace(recorded, pkcs12=True)
+    assert not grant.called
+
+
+def test_root_does_not_adopt_a_destination_from_the_node(plan, certmesh):
+    assert (certmesh(*EDIT, "--pkcs12").body["code"], plan.called) == ("conflict", False)
+
+
+@pytest.mark.parametrize(
+    ("words", "required"),
+    [("--crl-reload", ("1",)), ("--reset-crl-test 1", ()), (f"--reset-crl-test {WIKI}:1", ())],
+)
+def test_required_crl_test_stays_until_reset(wiki, certmesh, monkeypatch, words, required):
+    monkeypatch.setattr(add, "apply", apply := Mock(return_value=0))
+    wiki.save(replace(wiki.read_config(), probes=("tcp://127.0.0.1:1",), require_crl_test=("1",)))
+    certmesh(*EDIT, *words.split())
+    assert apply.call_args.args[2].require_crl_test == required
+
+
+@pytest.mark.usefixtures("wiki")
+def test_shown_line_changes_nothing(certmesh):
+    line = certmesh("--json", "cert", "show", "wiki").body["add_command"]
+    assert line in certmesh("cert", "show", "wiki").out
+    assert certmesh("--json", *shlex.split(line)[1:]).body["changed"] is False
