@@ -3,11 +3,26 @@
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.roster import members
+from broker.display import revocation_report
+from broker.roster import members, revocation_checks
 from broker.roster.state import RosterState
 from broker.ssh import enforcement as ssh_enforcement
+from broker.status import access
 from broker.wire import enforcement as wire
 from broker.wire.ids import Service
+from broker.wire.revocation_checks import ListCheckingNodes
+
+
+@handler(by=Service.CONSOLE, forward=True)
+def get_revocation_report(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.GetRevocationReport
+) -> wire.RevocationReport:
+    search = wire.ListAccess(request.name)
+    return revocation_report.build(
+        get_enforcement(roster, batch, caller, wire.GetEnforcement()),
+        revocation_checks.list_checking_nodes(roster, batch, caller, ListCheckingNodes()),
+        access.list_access(roster, batch, caller, search) if request.name else None,
+    )
 
 
 @handler(by=Service.CONSOLE, forward=True)

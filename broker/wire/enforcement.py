@@ -3,9 +3,11 @@
 import re
 from typing import Literal
 
+from msgspec.structs import force_setattr
+
 from broker.units import UnixSeconds
 from broker.wire import ids
-from broker.wire.access import AccessKind
+from broker.wire.access import KIND_NOUNS, AccessKind
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply
 
@@ -57,13 +59,14 @@ def has_word(label: str, name: str) -> bool:
 
 
 Match = Literal["owned", "exact", "similar"]
+_KINDS = {noun: kind for kind, noun in KIND_NOUNS.items()}
 
 
 class Access(Body, frozen=True):
     """Something that gives access, and the arguments of the `certmesh` command that ends it.
 
     If `host` is set, the command must run there. `person` is its owner, if it has one, and `match`
-    says why it is listed. `kind` is null only from a primary that runs 0.4.0.
+    says why it is listed.
     """
 
     what: ids.Text
@@ -73,6 +76,11 @@ class Access(Body, frozen=True):
     kind: AccessKind | None = None
     person: ids.Text = ""
     match: Match = "similar"
+
+    def __post_init__(self) -> None:
+        """Derive the kind, which a primary that runs 0.4.0 does not send."""
+        if self.kind is None:
+            force_setattr(self, "kind", _KINDS.get(self.what))
 
     @property
     def key(self) -> str:
@@ -96,6 +104,10 @@ class AccessView(Reply, frozen=True, tag="access-view"):
     restored_at: UnixSeconds | None = None
     primary_lost_at: UnixSeconds | None = None
     has_ssh: bool = False
+
+    @property
+    def gap(self) -> "RecordGap":
+        return RecordGap(self.restored_at, self.primary_lost_at, self.unmerged)
 
 
 class EnforcementReport(Body, frozen=True):

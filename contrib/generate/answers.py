@@ -18,7 +18,6 @@ from msgspec import UNSET, Meta, UnsetType
 from broker.certfiles.describe import Description
 from broker.cli.commands.certificates.login import LoginEnabled, LoginSetup
 from broker.cli.commands.certificates.trust_check import TrustCheckResult
-from broker.cli.commands.checking_nodes import CheckReach
 from broker.cli.commands.monitoring import dashboard
 from broker.cli.commands.node.config_share import SharingResult
 from broker.cli.commands.recovery.backup_schedule import ScheduleResult
@@ -48,7 +47,7 @@ from broker.wire import failover_probes as failover
 from broker.wire import key_slots as slot
 from broker.wire import notifications as notice
 from broker.wire import tokens as token
-from broker.wire.enforcement import Access, EnforcementReport
+from broker.wire.enforcement import Access, CheckReach, EnforcementReport
 from broker.wire.problems import Problem
 
 FILE = Path(__file__).parents[2] / "docs" / "schemas" / "answers.json"

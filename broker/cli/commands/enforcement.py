@@ -3,24 +3,28 @@
 The revocation has succeeded by then, so nothing here fails the command or sets its exit status.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from contextlib import suppress
 from typing import Any, Literal, assert_never
 
 from msgspec.structs import replace
 
+from broker.cli.api.client import APIClient
 from broker.cli.commands import checking_nodes
 from broker.cli.context import CLIContext
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.display import renamed_commands
+from broker.clock import boottime_ms
+from broker.display import renamed_commands, revocation_report
 from broker.display.formatting import format_count, format_date
-from broker.errors import MeshError, NotFoundError
+from broker.errors import DeadlineError, MeshError, NotFoundError
 from broker.text import abbreviate_list
 from broker.wire import enforcement as wire
 from broker.wire.dashboard import ListDashboardGrants
 from broker.wire.inventory import HolderKind
 from broker.wire.problems import ProblemCode
+from broker.wire.reasons import Reason
+from broker.wire.revocation_checks import ListCheckingNodes
 
 Verifier = Literal["nodes", "key_holders", "proxies", "ssh", "ssh_clients"]
 NODES_WAIT_MS = 4_000
@@ -64,17 +68,38 @@ def _warn_of_loss(ctx: CLIContext, cause: str) -> None:
     )
 
 
-def _poll_reach(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.Reach | None:
-    """Wait until no online host lacks a change, and return the primary's last answer, if any."""
-    api, seen = ctx.create_api_client(), list[wire.Reach]()
+def _fetch(api: APIClient, name: str = "") -> wire.RevocationReport:
+    """Ask for the report. A primary on 0.4.0 or earlier has only some of its parts."""
+    try:
+        return api.call(wire.GetRevocationReport(name))
+    except MeshError as error:
+        if isinstance(error, DeadlineError) or error.reason == Reason.PRIMARY_UNREACHABLE:
+            raise
+        if name:
+            return revocation_report.build(None, None, api.call(wire.ListAccess(name)))
+        hosts = proxies = None
+        with suppress(MeshError):
+            hosts = api.call(wire.GetEnforcement())
+        with suppress(MeshError):
+            proxies = api.call(ListCheckingNodes())
+        if hosts is None and proxies is None:
+            raise
+        return revocation_report.build(hosts, proxies, None)
+
+
+def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationReport:
+    """Wait until no online host lacks a change. Return the last report, or an empty one."""
+    api, report = ctx.create_api_client(), wire.RevocationReport(wire.EnforcementReport())
 
     def poll() -> bool | None:
-        seen.append(getattr(api.call(wire.GetEnforcement()), verifier))
-        return None if seen[-1].lacking else True
+        nonlocal report
+        report = _fetch(api)
+        reach = getattr(report.enforcement, verifier)
+        return None if reach is not None and reach.lacking else True
 
     with suppress(MeshError):
         poll_until_result_or_timeout(poll, wait_ms)
-    return seen[-1] if seen else None
+    return report
 
 
 def note_machines_without_node(ctx: CLIContext, krl: str) -> None:
@@ -111,7 +136,8 @@ class Report:
     enforcing it. Hosts that lack it are still named, because it covers certificates that the CA may
     have lost.
     The operator has chosen to `keep` some names, so they get no warning. If the command is about a
-    `revoked_host`, that host is not shown as an earlier installation.
+    `revoked_host`, that host is not shown as an earlier installation. If only some verifiers are
+    `affected`, the others are shown only when a host needs attention, or with `--verbose`.
     """
 
     def __init__(
@@ -122,12 +148,16 @@ class Report:
         has_match: bool = True,
         keep: tuple[str, ...] = (),
         revoked_host: str = "",
+        affected: Container[Verifier] | None = None,
     ) -> None:
         self._ctx, self._wait_ms, self._has_match = ctx, wait_ms, has_match
         self._keep = keep
         self._revoked_host = revoked_host
         self._parts: dict[str, Any] = {}
-        self.checks: checking_nodes.CheckReach | None = None
+        self._affected = affected
+        self._started_ms = boottime_ms()
+        self.remaining: tuple[wire.Access, ...] | None = None
+        self.checks: wire.CheckReach | None = None
 
     def add(self, verifier: Verifier, reach: wire.Reach, total: int = 0) -> None:
         """Add a part that the command has waited for itself."""
@@ -140,6 +170,8 @@ class Report:
             "not verified (the node cannot inspect sshd, or needs an upgrade):": reach.unverified,
             "not known (offline, on a timer or not reporting):": reach.away,
         }
+        if not (any(others.values()) or self._is_shown(verifier)):
+            return
         total = total or reach.enforced_by + sum(map(len, others.values()))
         screen = self._ctx.screen
         if self._has_match:
@@ -161,19 +193,12 @@ class Report:
         if verifiers == ["proxies"] and may_have_dashboard_grant(self._ctx, name):
             verifiers.append("key_holders")
         for verifier in verifiers:
-            if verifier == "proxies":
-                self._wait_for_proxies()
-            else:
-                self._wait_for_hosts(verifier)
-            if verifier not in self._parts and not self._ctx.json:
-                self._ctx.screen.print_note(
-                    f"not known (no report from the primary): {verifier.replace('_', ' ')}"
-                )
+            self._wait_for(verifier)
         if "ssh" in self._parts or "proxies" in verifiers:
             with suppress(MeshError):
                 self._note_former_hosts()
         for verifier, krl in _KRLS.items():
-            if verifier in self._parts and not self._ctx.json:
+            if verifier in self._parts and self._is_shown(verifier):
                 note_machines_without_node(self._ctx, krl)
         if name:
             try:
@@ -183,75 +208,88 @@ class Report:
                     self._ctx.screen.print_note(f"not known: what other access {name} has")
         if self._ctx.screen.has_problem(ProblemCode.CHANGE_UNREPLICATED):
             # Members return the revocations that they have seen, so give them time to fetch it.
-            _poll_reach(self._ctx, "nodes", self._get_wait_ms("proxies"))
+            _poll(self._ctx, "nodes", self._get_wait_ms("proxies"))
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
 
     def _note_former_hosts(self) -> None:
         """The CA cannot tell whether they still run, because they need not know its address."""
-        hosts = self._ctx.create_api_client().call(wire.GetEnforcement()).former_hosts
+        hosts = _fetch(self._ctx.create_api_client()).enforcement.former_hosts
         self._parts["former_hosts"] = hosts
-        others = [host for host in hosts if host != self._revoked_host]
+        others = [host for host in hosts or () if host != self._revoked_host]
         if others and not self._ctx.json:
             self._ctx.screen.line(
                 f"not counted: earlier installations on {abbreviate_list(others)}, which were "
                 "revoked or replaced and get no revocations; switch off any that still runs"
             )
 
+    def _is_shown(self, verifier: Verifier) -> bool:
+        is_affected = self._affected is None or verifier in self._affected
+        return not self._ctx.json and (is_affected or self._ctx.verbose)
+
     def _get_wait_ms(self, verifier: Verifier) -> int:
+        """`--wait` limits the time for all verifiers together."""
+        if self._wait_ms is not None:
+            return max(0, self._started_ms + self._wait_ms - boottime_ms())
         default = NODES_WAIT_MS if verifier in {"nodes", "key_holders"} else checking_nodes.WAIT_MS
-        return (
-            self._ctx.get_timeout_ms_or_default(default) if self._wait_ms is None else self._wait_ms
-        )
+        return self._ctx.get_timeout_ms_or_default(default)
 
-    def _wait_for_hosts(self, verifier: Verifier) -> None:
-        if (reach := _poll_reach(self._ctx, verifier, self._get_wait_ms(verifier))) is not None:
+    def _wait_for(self, verifier: Verifier) -> None:
+        report = _poll(self._ctx, verifier, self._get_wait_ms(verifier))
+        reach = getattr(report.enforcement, verifier)
+        if verifier == "proxies" and report.checks is not None:
+            self._add_proxies(reach, report.checks, report.unreported)
+        elif reach is not None:
             self.add(verifier, reach)
+        elif verifier not in self._parts and not self._ctx.json:
+            self._ctx.screen.print_note(
+                f"not known (no report from the primary): {verifier.replace('_', ' ')}"
+            )
 
-    def _wait_for_proxies(self) -> None:
-        checks, silent = checking_nodes.wait_for_new_crl(self._ctx, self._get_wait_ms("proxies"))
-        if checks is None:
-            return
+    def _add_proxies(
+        self, reach: wire.Reach, checks: wire.CheckReach, unreported: tuple[str, ...]
+    ) -> None:
+        ctx, has_check = self._ctx, checks != wire.CheckReach()
         if not self._has_match:
             checks = replace(checks, enforcing=(), unverified=())
+            reach = replace(reach, enforced_by=0, unverified=())
         self.checks = checks
-        self._parts["proxies"] = wire.Reach(
-            len(checks.enforcing) - len(checks.unverified),
-            checks.lacking,
-            checks.away + silent,
-            checks.unverified,
-            checks.bypassed,
-        )
-        checking_nodes.print_reach(self._ctx, checks)
-        if not self._ctx.json:
-            self._ctx.screen.print_note(
-                "other servers refuse it only if they check the CRL; a probed one that fails to "
-                "load it shows within minutes in: " + self._ctx.format_command("status")
+        self._parts["proxies"] = reach
+        checking_nodes.print_reach(ctx, checks)
+        if self._is_shown("proxies") and (ctx.verbose or not has_check):
+            ctx.screen.print_note(
+                "servers without the revocation check refuse it only if they check the CRL"
             )
-        if silent and not self._ctx.json:
-            hosts = abbreviate_list(silent, limit=HOSTS_SHOWN)
-            self._ctx.screen.line(
+        if unreported and not ctx.json:
+            hosts = abbreviate_list(unreported, limit=HOSTS_SHOWN)
+            ctx.screen.line(
                 f"not known (may run the revocation check, but has not reported): {hosts}"
             )
 
-    def _find_other_access(self, names: Iterable[str]) -> None:
-        api = self._ctx.create_api_client()
-        views = [api.call(wire.ListAccess(name)) for name in names if name]
-        found = tuple(dict.fromkeys(one for view in views for one in view.access))
-        searched = ", ".join(dict.fromkeys(name for view in views for name in view.searched))
-        self._parts.update(other_access=found, unmerged=views[0].unmerged)
-        if searched and not self._ctx.json:
-            self._ctx.screen.print_note(
-                f"looked for other access only under these names: {searched}"
-            )
-        for host in views[0].unmerged:
+    def _note_gap(self, gap: wire.RecordGap) -> None:
+        for host in gap.unmerged:
             self._ctx.screen.print_note(
                 f"the former primary {host} may have granted access that it did not replicate; "
                 "if that host returns, repeat this command"
             )
             if self.checks is not None:
                 _warn_of_loss(self._ctx, f"the former primary {host} has not returned")
-        if (lost_at := views[0].primary_lost_at) is not None and self.checks is not None:
-            _warn_of_loss(self._ctx, f"a primary was lost on {format_date(lost_at)}")
+        if gap.primary_lost_at is not None and self.checks is not None:
+            _warn_of_loss(self._ctx, f"a primary was lost on {format_date(gap.primary_lost_at)}")
+
+    def _find_other_access(self, names: Iterable[str]) -> None:
+        api = self._ctx.create_api_client()
+        reports = [_fetch(api, name) for name in names if name]
+        found = revocation_report.merge_access(
+            one for report in reports for one in report.enforcement.other_access or ()
+        )
+        self.remaining = tuple(found)
+        self._parts.update(other_access=self.remaining, unmerged=reports[0].gap.unmerged)
+        if self._ctx.verbose and not self._ctx.json:
+            searched = ", ".join(dict.fromkeys(name for one in reports for name in one.searched))
+            self._ctx.screen.print_note(
+                f"looked for other access only under these names: {searched}"
+            )
+        self._note_gap(reports[0].gap)
         warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
         for access in found:
             if access.name not in self._keep and (

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
 from broker.errors import ForbiddenError, MalformedMessageError
@@ -13,7 +12,6 @@ from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
 from broker.wire import lost_holders
-from broker.wire.guests import RevokeGuest
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue
@@ -115,21 +113,20 @@ def test_key_missing_from_the_revocation_list_needs_attention(real_broker, certm
 
 def test_failed_revocation_is_enforced_nowhere(real_broker, certmesh, monkeypatch):
     issue(real_broker, "dana")
-    call = APIClient.call
 
-    def refuse_revocations(api, request, **options):
-        if isinstance(request, RevokeGuest):
-            raise ForbiddenError("it cannot be forwarded", hint="run this on atlas")
-        return call(api, request, **options)
+    def refuse(*_):
+        raise ForbiddenError("it is not possible here", hint="run this on atlas")
 
-    monkeypatch.setattr(APIClient, "call", refuse_revocations)
-    done = certmesh("login", "revoke", "dana", "--yes")
+    monkeypatch.setattr("broker.status.end_access.handle_revoke_guest_request", refuse)
+    done = certmesh("login", "revoke", "dana", "--yes", "-v")
     assert (done.status, "run this on atlas" in done.err) == (Exit.ATTENTION, True)
     assert "enforced by" not in done.out
 
 
 def test_older_primary_is_explained(console, certmesh):
-    console.set_error_reply("GET", "/v1/access/dana", MalformedMessageError("unknown request"))
+    console.set_error_reply(
+        "POST", "/v1/people/dana/revoke", MalformedMessageError("unknown request")
+    )
     done = certmesh("login", "revoke", "dana", "--yes")
     assert (done.status, "ssh revoke" in done.err) == (Exit.CONFLICT, True)
 

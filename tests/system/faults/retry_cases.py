@@ -22,6 +22,7 @@ from broker.wire.backup import TakeBackup
 from broker.wire.backup_copies import SetBackupCopies
 from broker.wire.base import Request
 from broker.wire.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
+from broker.wire.end_access import EndAccess
 from broker.wire.enrollment import (
     CreateInvite,
     FinishTOTPRotation,
@@ -299,6 +300,7 @@ CASES: dict[type[Request], RetryCase] = {
         lambda _: CreateToken("ef" * 32, "writer", ("admin",), 3600, OPERATOR)
     ),
     RevokeToken: _make_console_retry_case(lambda _: RevokeToken("reader", OPERATOR)),
+    EndAccess: _make_console_retry_case(lambda _: EndAccess("reader", operator=OPERATOR)),
     GrantDashboardAccess: _make_console_retry_case(
         lambda _: GrantDashboardAccess("alice", ("read",), make_csr("alice"), operator=OPERATOR)
     ),

@@ -1,0 +1,118 @@
+"""The verdict after a revocation, and the warnings that the CLI and the dashboard share."""
+
+import shlex
+from collections.abc import Callable, Iterable, Iterator
+
+from msgspec.structs import replace
+
+from broker.wire import enforcement as wire
+from broker.wire.end_access import EndAccessAnswer
+from broker.wire.problems import Problem, ProblemCode
+from broker.wire.renewal import CRL_REISSUE_BITS
+from broker.wire.revocation_checks import CheckingNodesView
+from broker.wire.ssh import SSHRevocationAnswer
+
+CommandFormat = Callable[[str], str]
+_PLAIN: CommandFormat = "certmesh {}".format
+
+
+def build(
+    hosts: wire.EnforcementView | None,
+    proxies: CheckingNodesView | None,
+    access: wire.AccessView | None,
+) -> wire.RevocationReport:
+    """Combine the known parts. The CLI does this only for a primary that is too old to."""
+    parts = wire.EnforcementReport()
+    report = wire.RevocationReport(parts)
+    if hosts is not None:
+        parts = wire.EnforcementReport(
+            nodes=hosts.nodes,
+            key_holders=hosts.key_holders,
+            ssh=hosts.ssh,
+            ssh_clients=hosts.ssh_clients,
+            former_hosts=hosts.former_hosts,
+        )
+    if proxies is not None:
+        checks = _judge_proxies(proxies)
+        reach = wire.Reach(
+            len(checks.enforcing) - len(checks.unverified),
+            checks.lacking,
+            checks.away + proxies.unreported,
+            checks.unverified,
+            checks.bypassed,
+        )
+        parts = replace(parts, proxies=reach)
+        report = replace(report, checks=checks, unreported=proxies.unreported)
+    if access is not None:
+        parts = replace(parts, other_access=access.access, unmerged=access.unmerged)
+        report = replace(report, searched=access.searched, gap=access.gap)
+    return replace(report, enforcement=parts)
+
+
+def _judge_proxies(view: CheckingNodesView) -> wire.CheckReach:
+    # A reissued CRL only lasts longer, so a proxy does not need it.
+    wanted = (view.crl_number or 0) >> CRL_REISSUE_BITS << CRL_REISSUE_BITS
+    behind = [node for node in view.nodes if not wanted or node.crl_number < wanted]
+    current = [node for node in view.nodes if node not in behind]
+    return wire.CheckReach(
+        enforcing=tuple(sorted(node.host for node in current if not node.bypassed)),
+        bypassed=tuple(node.host for node in current if node.bypassed),
+        unverified=tuple(n.host for n in current if not (n.bypassed or n.verified)),
+        lacking=tuple(node.host for node in behind if node.online),
+        away=tuple(node.host for node in behind if not node.online),
+    )
+
+
+def merge_access(entries: Iterable[wire.Access]) -> list[wire.Access]:
+    """List the results of several searches once each, with their strongest match."""
+    merged: dict[tuple[str, str, str], wire.Access] = {}
+    for one in entries:
+        key = (one.what, one.name, one.host)
+        if key not in merged or merged[key].match == "similar" or one.match == "owned":
+            merged[key] = one
+    return list(merged.values())
+
+
+def describe_unmatched_block(label: str, command: CommandFormat = _PLAIN) -> Problem:
+    text = (
+        f"no known account has used {label}, so the person may still have access under "
+        f"another name; look for it: {command('login list')}"
+    )
+    return Problem(ProblemCode.LOGIN_BLOCK_UNMATCHED, text, label)
+
+
+def describe_ssh_omission(answer: SSHRevocationAnswer, label: str) -> Problem | None:
+    if not answer.covers_keys:
+        keys = ", ".join(answer.fingerprints)
+        text = f"the revocation list lacks {keys}: {answer.obstacle or 'it is full'}"
+        return Problem(ProblemCode.SSH_KEYS_NOT_REVOKED, text, label)
+    if label and not answer.covers_label:
+        why = answer.obstacle or "the list of labels is full"
+        text = f"only the keys that the CA has a record of are revoked: {why}"
+        return Problem(ProblemCode.SSH_LABEL_NOT_REVOKED, text, label)
+    return None
+
+
+def iter_plan_warnings(plan: EndAccessAnswer, command: CommandFormat = _PLAIN) -> Iterator[Problem]:
+    """Yield the reasons why the person may have access that the plan does not list."""
+    person, gap = plan.person, plan.gap
+    for name in plan.unmatched:
+        text = f"found no access to end for {name}"
+        if any(one.name == name for one in plan.unrecorded):
+            text = f"the CA has no record of {name}; this revokes the name, in case it lost one"
+        yield Problem(ProblemCode.ACCESS_NOT_FOUND, text, name)
+    if plan.may_sign_in:
+        address = shlex.quote(person) if "@" in person else "ADDRESS"
+        also = ", or use a sign-in that the CA has lost" if gap.is_open else ""
+        text = f"{person} may still sign in{also}; to refuse that: "
+        text += command(f"login block {address} --force")
+        if plan.blocked:
+            text = f"unless {person} is {' or '.join(plan.blocked)}, who is blocked, {text}"
+        yield Problem(ProblemCode.ACCESS_REMAINS, text, person)
+    if gap.is_permanent:
+        when = "after its backup" if gap.restored_at else "just before its primary was lost"
+        text = (
+            f"the CA cannot list devices that were added {when}; if {person} has one under "
+            f"another name: {command('device revoke DEVICE --force')}"
+        )
+        yield Problem(ProblemCode.ACCESS_REMAINS, text, person)
