@@ -61,7 +61,7 @@ from broker.ssh import authority as ssh_authority
 from broker.ssh import hosts as ssh_hosts
 from broker.ssh import revocation as ssh_revocation
 from broker.ssh import users as ssh_users
-from broker.status import access, compliance, end_access, enforcement, metrics
+from broker.status import access, compliance, end_access, enforcement, metrics, owners
 from broker.status import node as status_node
 from broker.subsystems import Subsystems
 from broker.wire.base import Request
@@ -108,6 +108,7 @@ HANDLERS = collect_declared_handlers(
     access,
     end_access,
     enforcement,
+    owners,
     login_config,
     sign_in,
     blocks,

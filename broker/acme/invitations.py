@@ -8,6 +8,7 @@ from broker.acme.authorizations import is_acme_open_to_any_client
 from broker.acme.ca_hostname import certificate_has_name
 from broker.acme.eab import derive_eab_key
 from broker.acme.state import ACMEState
+from broker.authority import owners
 from broker.authority.issue import get_dns_name_shared_by_ca_nodes
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -19,6 +20,7 @@ from broker.node.peer_auth import build_local_endpoint
 from broker.policy.names import canonicalize_sans
 from broker.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
 from broker.settings.advertised_addresses import split_host_and_port
+from broker.wire.access import AccessKind
 from broker.wire.acme import (
     ACMEEndpointsView,
     CreateGuestEABCredentials,
@@ -46,6 +48,7 @@ def create_guest_eab_credentials(
         require_guest_created_by_caller(
             acme.guests, request.label, names, request.operator, caller.now
         )
+    owners.check(acme.node, AccessKind.DEVICE, request.label, request.person, caller.now)
     guest = acme.ledger.find_active_guest_by_label(request.label)
     created = guest is None
     if guest is None:
@@ -63,6 +66,9 @@ def create_guest_eab_credentials(
         guest = grant_guest_more_names_and_domains(
             acme, batch, caller, guest, names, below, request.operator
         )
+    owners.assign(
+        acme.ledger, batch, AccessKind.DEVICE, request.label, request.person, request.operator
+    )
     key = urlsafe_b64encode(derive_eab_key(acme, guest)).decode().rstrip("=")
     return GuestEABCredentials(
         label=guest.label,

@@ -37,6 +37,7 @@ _COMMANDS_BY_TASK = {
         ),
         "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
         "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
+        "access": ("access:access", "Show who has access, and set owners."),
     },
     "Hosts": {
         "invite": ("members.invite:invite", "Create, list and revoke invites."),

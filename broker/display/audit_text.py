@@ -39,6 +39,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "totp.step_used": "an enrollment code was used",
         "totp.rotated": "the TOTP enrollment secret was rotated",
         "policy.changed": "the policy was changed: {changed}",
+        "access.owner_set": "the owner of the {what} {name} was set to {person}",
         "backup.copies_set": "backup copies were set to {choice}",
         "settings.shared": "the {feature} settings of all key holders were changed",
         "join.refused": "a join request from {host} at {source} was rejected: {code}",
@@ -137,6 +138,11 @@ CROSS_SIGN_REQUESTED_TEMPLATE = "a cross-signature for this CA was requested fro
 SANS_CHANGED_TEMPLATE = "the certificate names of {host} changed: {sans}"
 """For a rename that changed only the SANs."""
 _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str], ...] = (
+    (
+        "access.owner_set",
+        lambda fields: not fields.get("person"),
+        "the owner of the {what} {name} was removed",
+    ),
     (
         "invite.created",
         lambda fields: bool(fields.get("parent")),

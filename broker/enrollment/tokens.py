@@ -10,6 +10,7 @@ import re
 from msgspec.structs import replace
 
 from broker import errors
+from broker.authority import owners
 from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -21,6 +22,7 @@ from broker.ledger.rows import TokenRow
 from broker.node import former_primaries, gaps
 from broker.units import UnixSeconds
 from broker.wire import tokens as wire
+from broker.wire.access import AccessKind
 from broker.wire.base import Ack
 from broker.wire.facts import APITokenCreated, PeerCertificateRejected, TokenRevoked
 from broker.wire.ids import Service
@@ -48,6 +50,7 @@ def create_token(
             "hyphens",
             hint="certmesh token create grafana --scope read",
         )
+    owners.check(enrollment.node, AccessKind.TOKEN, request.name, request.person, caller.now)
     active = enrollment.ledger.list_active_api_tokens(caller.now)
     scopes = tuple(dict.fromkeys(request.scopes))
     existing = next((row for row in active if row.name == request.name), None)
@@ -68,6 +71,9 @@ def create_token(
     expires_at = UnixSeconds(batch.now + ttl_s)
     fact = APITokenCreated(request.token_hash, request.name, scopes, expires_at)
     batch.append(fact, request.operator)
+    owners.assign(
+        enrollment.ledger, batch, AccessKind.TOKEN, request.name, request.person, request.operator
+    )
     row = enrollment.ledger.token(request.token_hash)
     assert row is not None
     return _build_token_view(row, caller.now)

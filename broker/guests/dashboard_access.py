@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import cast
 
 from broker import errors
+from broker.authority import owners
 from broker.authority.revocation import record_revocation
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -21,6 +22,7 @@ from broker.node import former_primaries, gaps, standby_levels
 from broker.pki.chain import get_subject_key_identifier, was_leaf_issued_by_key_id
 from broker.units import UnixSeconds
 from broker.wire import dashboard as wire
+from broker.wire.access import AccessKind
 from broker.wire.facts import DashboardAccessGranted, DashboardAccessWithdrawn
 from broker.wire.guests import MANUAL_ISSUE_METHODS, IssueGuestCertificate
 from broker.wire.ids import Scope, Service
@@ -45,6 +47,7 @@ def grant_access(
     guests.node.require_active_primary_role()
     if request.csr and request.serial:
         raise errors.MalformedMessageError("give either a CSR or a serial number, not both")
+    owners.check(guests.node, AccessKind.DEVICE, request.person, request.owner, caller.now)
     rows = guests.ledger.list_dashboard_grants(request.person)
     active = _list_active(guests, request.person, caller.now)
     scopes = tuple(sorted(set(request.scopes or (active[-1].scopes if active else ()))))
@@ -66,7 +69,14 @@ def grant_access(
     issued = None
     if request.csr:
         order = IssueGuestCertificate(
-            request.person, request.csr, (), "client", request.lifetime_s, "made", request.operator
+            request.person,
+            request.csr,
+            (),
+            "client",
+            request.lifetime_s,
+            "made",
+            request.operator,
+            person=request.owner,
         )
         issued = sign_guest_csr(guests, batch, caller, order).issued
         serials[issued.serial] = None

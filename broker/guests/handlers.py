@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.authority import guest_text, lost_history, revocation, unrecorded
+from broker.authority import guest_text, lost_history, owners, revocation, unrecorded
 from broker.authority.cross_certificate_status import list_external_name_constraint_warnings
 from broker.authority.revocation import (
     format_revocation_reason,
@@ -28,6 +28,7 @@ from broker.policy.names import canonicalize_sans
 from broker.renewal.deployed_certificates import list_certificates_in_use_by
 from broker.units import UnixSeconds
 from broker.wire import guests as wire
+from broker.wire.access import AccessKind
 from broker.wire.base import Ack
 from broker.wire.facts import AccountDeactivated, GuestRevoked
 from broker.wire.facts_revocation import is_key_compromise
@@ -114,6 +115,7 @@ def sign_guest_csr(
         )
     csr = parse_operator_csr(request.csr)
     reject_compromised_key(guests.ledger, csr.key_hash)  # before the guest is created
+    owners.check(guests.node, AccessKind.DEVICE, request.label, request.person, caller.now)
     existing = guests.ledger.find_active_guest_by_label(request.label)
     if existing is not None:
         _check_unchanged(guests, existing, request)
@@ -126,6 +128,9 @@ def sign_guest_csr(
         request.label, request.names, request.use or "server", request.lifetime_s
     )
     guest = existing or grants.create_guest(guests, batch, caller, spec, request.operator)
+    owners.assign(
+        guests.ledger, batch, AccessKind.DEVICE, request.label, request.person, request.operator
+    )
     order = GuestCertificateParams(
         csr, guest.names, request.way, operator=request.operator, is_new_guest=existing is None
     )

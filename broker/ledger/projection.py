@@ -195,6 +195,7 @@ PROJECTORS: dict[type, Projector] = {
     facts.MemberRenamed: roster_projection.apply_member_renamed,
     facts.BackupCopiesSet: shared_settings.apply_backup_copies_set,
     facts.SettingsShared: shared_settings.apply_settings_shared,
+    facts.OwnerSet: shared_settings.apply_owner_set,
     facts.APITokenCreated: tokens.apply_token_created,
     facts.TokenRevoked: tokens.apply_token_revoked,
     facts.DashboardAccessGranted: dashboard_grants.apply_granted,

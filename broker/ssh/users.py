@@ -4,6 +4,7 @@ import re
 
 from msgspec.structs import replace
 
+from broker.authority import owners
 from broker.authority.revocation_limits import require_room
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.certfiles.ssh import NEW_KEY_HINT, parse_public_key
@@ -20,6 +21,7 @@ from broker.roster.state import RosterState
 from broker.ssh import authority
 from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire import ssh as wire
+from broker.wire.access import AccessKind
 from broker.wire.deployments import PROBLEM_STATES, judge_report
 from broker.wire.facts_ssh import SSHRevoked, SSHUserCertified
 from broker.wire.ids import Service
@@ -59,6 +61,7 @@ def sign_ssh_user_key(
             f"this key already has the label {earlier[-1].label}",
             hint=f"use that label, or {NEW_KEY_HINT}",
         )
+    owners.check(roster.node, AccessKind.SSH_USER, label, request.person, caller.now)
     # A caretaker may renew, which grants nothing that the other primary has not granted.
     if not earlier or earlier[-1].is_revoked or not {*roles} <= {*earlier[-1].principals}:
         roster.node.require_no_other_primary_possible(caller.now_ms)
@@ -72,6 +75,9 @@ def sign_ssh_user_key(
     fields = (serial, roles, *period)
     certificate = sign_ssh_certificate(issuer, key, SSHProfile("user", key_id, *fields))
     batch.append(SSHUserCertified(label, key.key_hash, *fields, pin), request.operator)
+    owners.assign(
+        roster.ledger, batch, AccessKind.SSH_USER, label, request.person, request.operator
+    )
     authority.revoke_outdated_certificates(
         roster, batch, outdated, "a role was removed", request.operator
     )

@@ -1,64 +1,76 @@
-"""Find every kind of access that goes by one name, so that a revocation overlooks none."""
+"""Find the access that a person owns, and the unowned access that has their name."""
 
 import re
 import shlex
-import string
 from collections.abc import Iterator
-from itertools import combinations_with_replacement, islice
+from typing import NamedTuple
 
-from broker.authority import guest_text
+from broker.authority import guest_text, owners
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.enrollment import tokens
 from broker.guests import lookup
 from broker.ledger.ledger import Ledger
-from broker.ledger.rows import GuestRow
 from broker.login import blocks, logic
 from broker.node import gaps
 from broker.roster import sessions
 from broker.roster.state import RosterState
 from broker.ssh.health import is_ssh_in_use
 from broker.wire import enforcement as wire
+from broker.wire.access import KIND_NOUNS, OWNABLE_KINDS, AccessKind
 from broker.wire.ids import Service
 
-ENTRIES_MAX, NAMES_MAX, WORDS_MAX, PARTS_MAX = 200, 12, 6, 48
+ENTRIES_MAX, NAMES_MAX = 200, 12
+_COMMANDS = {
+    # `login revoke` of 0.4.0 recognizes a device by this former name of the command.
+    AccessKind.DEVICE: "guest revoke",
+    AccessKind.SSH_USER: "ssh revoke",
+    AccessKind.TOKEN: "token revoke",
+    AccessKind.SIGN_IN: "login block",
+    AccessKind.HOST: "member revoke",
+}
+
+
+class _Names(NamedTuple):
+    """`exact` is what the operator typed. A sign-in or a token's ID leads to the others.
+
+    A `claimed` name is unverified, and leads to no server. Otherwise a person could have the
+    operator advised to revoke any host.
+    """
+
+    exact: set[str]
+    verified: set[str]
+    claimed: set[str]
+
+    @property
+    def searched(self) -> tuple[str, ...]:
+        return (*sorted(self.verified), *sorted(self.claimed))[:NAMES_MAX]
+
+    def match(self, name: str) -> wire.Match:
+        return "exact" if name in self.exact else "similar"
 
 
 @handler(by=Service.CONSOLE, reads=True, forward=True)
 def list_access(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListAccess
 ) -> wire.AccessView:
-    """Match the name, and the other names of its owner.
-
-    A guessed or unverified name leads to no server. Otherwise a person could have the operator
-    advised to revoke any host.
-    """
     roster.node.require_active_primary_role()  # only it hears of every session
-    names, guessed = _list_names(roster.ledger, request.name)
-    # Of `phone-anna`, only a part that names something itself is likely to be the owner.
-    parts = {part for name in names | guessed for part in _iter_parts(name)}
-    candidates = sorted(parts - names - guessed - {""}, key=lambda part: (len(part), part))
-    guessed.update(
-        word
-        for word in candidates[:PARTS_MAX]
-        if _has_had_access(roster.ledger, word)
-        or any(one.name == word for one in _iter_access(roster, word, caller))
-    )
-    searched = (*sorted(names), *sorted(guessed))[:NAMES_MAX]
-    found = dict.fromkeys(
-        one
-        for name in searched
-        for one in _iter_access(roster, name, caller)
-        if name in names or not _is_server(roster.ledger, one)
-    )
+    names = _list_names(roster.ledger, request.name)
+    found = [
+        *_iter_hosts_and_services(roster.ledger, names),
+        *_iter_credentials(roster.ledger, names, caller.now),
+        *dict.fromkeys(_iter_people(roster, names, caller)),
+    ]
+    if len(found) > ENTRIES_MAX:  # similar names must not displace what certainly matches
+        found.sort(key=lambda one: one.match == "similar")
     gap = gaps.find_open(roster.ledger)
-    people = {label for name in names for label in _list_people(roster.ledger, name)}
-    blocked = sorted(people - {one.name for one in found if one.what == "person"})
+    people = {label for name in names.verified for label in _list_people(roster.ledger, name)}
+    blocked = sorted(people - {one.name for one in found if one.kind == AccessKind.SIGN_IN})
     return wire.AccessView(
-        tuple(found)[:ENTRIES_MAX],
+        tuple(found[:ENTRIES_MAX]),
         gap.unmerged,
-        searched,
+        names.searched,
         tuple(one for one in blocked[:ENTRIES_MAX] if blocks.list_open_blocks(roster.ledger, one)),
         has_sign_in=roster.ledger.get_login_config() is not None,
         has_ssh=is_ssh_in_use(roster.node),
@@ -67,8 +79,7 @@ def list_access(
     )
 
 
-def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
-    """Return the verified and the unverified names that belong to a name or a token's ID."""
+def _list_names(ledger: Ledger, given: str) -> _Names:
     lowered = logic.normalize_email(given)
     names = {given, lowered}
     names.update(row.email for row in ledger.list_login_certificates(given)[-1:])
@@ -84,15 +95,8 @@ def _list_names(ledger: Ledger, given: str) -> tuple[set[str], set[str]]:
     if lookup.find(ledger, given) is None:  # web@nas is not an address
         for group in (names, claimed):
             group.update([name.partition("@")[0] for name in group])
-    return names - {""}, claimed - names - {""}
-
-
-def _iter_parts(name: str) -> Iterator[str]:
-    """Yield the runs of adjacent words, as `mary-jo` of `phone-mary-jo`, also without a suffix."""
-    words = islice(re.finditer(r"[^-_.]+", name.partition("@")[0]), WORDS_MAX)
-    for first, last in combinations_with_replacement(words, 2):
-        part = name[first.start() : last.end()]
-        yield from (part, part.rstrip(string.digits), part.removesuffix("s"))
+    exact = {given, lowered} if "@" in given else {given}
+    return _Names(exact, names - {""}, claimed - names - {""})
 
 
 def _resembles(label: str, name: str) -> bool:
@@ -101,63 +105,77 @@ def _resembles(label: str, name: str) -> bool:
     return any(wire.has_word(one, word) for one in variants for word in (name, f"{name}s"))
 
 
-def _has_had_access(ledger: Ledger, name: str) -> bool:
-    """Count ended access too, so that revoking one part does not hide the rest."""
-    labels = {row.label for row in ledger.search_ssh_user_certificates(name)}
-    labels.update(row.name for row in ledger.tokens(tokens.LISTED_MAX))
-    return bool(
-        ledger.find_latest_guest_by_label(name)
-        or _list_people(ledger, name)
-        or any(label.partition("@")[0].lower() == name for label in labels)
-    )
+def is_server(ledger: Ledger, credential: owners.Credential) -> bool:
+    if credential.kind != AccessKind.DEVICE:
+        return False
+    guest = ledger.find_active_guest_by_label(credential.name)
+    return guest is not None and guest.use == "server"
 
 
-def _is_server(ledger: Ledger, access: wire.Access) -> bool:
-    guest = (
-        ledger.find_active_guest_by_label(access.name)
-        if access.what in {"device", "service"}
-        else None
-    )
-    return access.what == "host" or (guest is not None and guest.use == "server")
-
-
-def _describe_guest(ledger: Ledger, guest: GuestRow) -> wire.Access:
-    if not guest.owner:
-        # `login revoke` of 0.4.0 recognizes a device by this former name of the command.
-        return _describe("device", guest.label, "guest revoke")
-    command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
-    return wire.Access("service", guest.label, command)
-
-
-def _iter_holders(ledger: Ledger, name: str) -> Iterator[wire.Access]:
+def _iter_hosts_and_services(ledger: Ledger, names: _Names) -> Iterator[wire.Access]:
     for _, host in ledger.list_active_member_ids_and_hosts():
-        member = ledger.member_by_host(host) if wire.has_word(host, name) else None
+        is_named = any(wire.has_word(host, name) for name in names.verified)
+        member = ledger.member_by_host(host) if is_named else None
         if member is not None and member.role != "primary":
-            yield _describe("host", host, "member revoke")
-    for guest in ledger.search_active_guests(name):  # its dashboard grants end with it
-        if guest.label == name or (guest.use == "client" and _resembles(guest.label, name)):
-            yield _describe_guest(ledger, guest)
-    # A key outlives its certificates, because it may also be in authorized_keys.
-    keys = ((row.label, row.key_hash) for row in ledger.search_ssh_user_certificates(name))
-    for label, key_hash in dict.fromkeys(keys):
-        if _resembles(label, name) and not ledger.is_ssh_key_revoked("user", key_hash):
-            yield _describe("SSH user", label, "ssh revoke")
+            yield _describe(AccessKind.HOST, host, names.match(host))
+    guests = {g.label: g for name in names.searched for g in ledger.search_active_guests(name)}
+    for label, guest in guests.items():
+        is_similar = guest.use == "client" and _has_any_name(label, names)
+        if guest.owner and (label in names.verified or is_similar):
+            kind = AccessKind.SERVICE
+            command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
+            yield wire.Access(KIND_NOUNS[kind], label, command, kind=kind, match=names.match(label))
 
 
-def _iter_access(roster: RosterState, name: str, caller: Caller) -> Iterator[wire.Access]:
-    ledger, now = roster.ledger, caller.now
-    yield from _iter_holders(ledger, name)
-    for token in ledger.list_active_api_tokens(now):
-        if _resembles(token.name, name):
-            yield _describe("API token", token.name, "token revoke")
+def _has_any_name(label: str, names: _Names) -> bool:
+    return any(_resembles(label, name) for name in names.searched)
+
+
+def _iter_credentials(ledger: Ledger, names: _Names, now: int) -> Iterator[wire.Access]:
+    for kind in OWNABLE_KINDS:
+        for one in owners.list_active(ledger, kind, now):
+            if match := _match_owner(one, names) or _match_name(ledger, one, names):
+                yield _describe(kind, one.name, match, one.person)
+
+
+def _match_owner(credential: owners.Credential, names: _Names) -> wire.Match | None:
+    """The owners `anna` and `anna@example.org` may be one person, so each resembles the other."""
+    typed = set(map(owners.normalize, names.exact)) - {""}
+    if credential.person in typed:
+        return "owned"
+    for person in credential.people:
+        if person in typed | names.verified or person.partition("@")[0] in typed:
+            return names.match(credential.name)
+    return None
+
+
+def _match_name(ledger: Ledger, credential: owners.Credential, names: _Names) -> wire.Match | None:
+    """Skip somebody else's access, unless a token or session could have hidden it that way."""
+    name = credential.name
+    if (credential.people and not credential.is_unconfirmed) or not _has_any_name(name, names):
+        return None
+    if name not in names.verified and is_server(ledger, credential):
+        return None
+    return names.match(name)
+
+
+def _iter_people(roster: RosterState, names: _Names, caller: Caller) -> Iterator[wire.Access]:
     for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
-        if wire.has_word(person, name):
-            yield wire.Access("dashboard session", person, "restart console", host)
-    for label in _list_people(ledger, name):
-        has_valid = any(row.is_valid(now) for row in ledger.list_login_certificates(label))
-        may_have_access = ledger.get_login_config() or blocks.list_open_blocks(ledger, label)
-        if has_valid or (may_have_access and not blocks.list_complete_blocks(ledger, label)):
-            yield _describe("person", label, "login block")
+        if any(wire.has_word(person, name) for name in names.searched):
+            kind, match = AccessKind.SESSION, names.match(person)
+            yield wire.Access(KIND_NOUNS[kind], person, "restart console", host, kind, match=match)
+    for name in names.searched:
+        for label in _list_people(roster.ledger, name):
+            if may_sign_in(roster.ledger, label, caller.now):
+                yield _describe(AccessKind.SIGN_IN, label, names.match(label))
+
+
+def may_sign_in(ledger: Ledger, label: str, now: int) -> bool:
+    """Return whether a person has a valid certificate from a sign-in, or could get one."""
+    if any(row.is_valid(now) for row in ledger.list_login_certificates(label)):
+        return True
+    may_have_access = ledger.get_login_config() or blocks.list_open_blocks(ledger, label)
+    return bool(may_have_access) and not blocks.list_complete_blocks(ledger, label)
 
 
 def _list_people(ledger: Ledger, name: str) -> list[str]:
@@ -170,5 +188,6 @@ def _list_people(ledger: Ledger, name: str) -> list[str]:
     return sorted({*ledger.list_labels_that_used_name(name, or_word=True), *blocked})
 
 
-def _describe(what: str, name: str, command: str) -> wire.Access:
-    return wire.Access(what, name, f"{command} {shlex.quote(name)}")
+def _describe(kind: AccessKind, name: str, match: wire.Match, person: str = "") -> wire.Access:
+    command = f"{_COMMANDS[kind]} {shlex.quote(name)}"
+    return wire.Access(KIND_NOUNS[kind], name, command, kind=kind, person=person, match=match)

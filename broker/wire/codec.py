@@ -30,13 +30,18 @@ REASON_LENGTH_MAX = 160
 """Maximum length of a decoder's error text, which quotes untrusted input."""
 
 _ADDED_FIELDS = {
+    "certify-guest": ("person",),
     "change-guest": ("share",),
+    "create-token": ("person",),
     "decide-approval": ("share",),
     "enable-login": ("config.client_secret", "config.trust_email"),
+    "grant-dashboard": ("owner",),
     "grant-service": ("share", "follow_policy"),
+    "invite-guest": ("person",),
     "nominate-standby": ("share",),
     "revoke-guest": ("force",),
     "revoke-member": ("stolen", "replaced"),
+    "sign-ssh-user-key": ("person",),
 }
 """By tag, the fields added to a released forwardable request. Each default must be falsy."""
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from broker.wire.base import JournalRecord
 from broker.wire.deployments import Duties
+from broker.wire.facts_access import *
 from broker.wire.facts_acme import *
 from broker.wire.facts_authority import *
 from broker.wire.facts_dashboard import *

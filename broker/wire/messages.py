@@ -5,6 +5,7 @@ from operator import or_
 from typing import TYPE_CHECKING
 
 from broker.wire import (
+    access,
     acme,
     api,
     approval,
@@ -55,6 +56,7 @@ _MODULES = (
     *(acme, approval, audit, authority, backup, base, enrollment, failover, failover_probes),
     *(guests, inventory, liveness, metrics, node, notifications, policy, remote_workers, renewal),
     *(dashboard, deployments, enforcement, ocsp, revocation_checks, revocation_reports, sharing),
+    access,
     backup_copies,
     login,
     end_access,

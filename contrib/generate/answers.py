@@ -47,6 +47,7 @@ from broker.wire import failover_probes as failover
 from broker.wire import key_slots as slot
 from broker.wire import notifications as notice
 from broker.wire import tokens as token
+from broker.wire.access import OwnerChange, OwnersView
 from broker.wire.enforcement import Access, CheckReach, EnforcementReport
 from broker.wire.problems import Problem
 
@@ -340,6 +341,8 @@ ANSWERS: dict[str, Shape] = {
     "dashboard-grant": (dashboard.GrantResult, {}),
     "dashboard-withdraw": (dashboard.WithdrawResult, {}),
     "dashboard-list": (dashboard.ListResult, {}),
+    "access-list": (OwnersView, {}),
+    "access-set-owner": (OwnerChange, {}),
     "token-create": (token.TokenCreated, CHANGED),
     "token-list": (token.TokensView, {}),
     "token-revoke": (None, {"name": str, "state": str} | CHANGED),

@@ -50,6 +50,7 @@ class TokenHandler:
             scopes=body.scopes,
             ttl_s=body.ttl_s,
             operator=request.caller.operator,
+            person=body.person,
         )
         view = await broker.ask(
             validate_request(params), wire.TokenView, request_id=request.request_id

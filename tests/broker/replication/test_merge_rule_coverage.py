@@ -14,7 +14,7 @@ RESOLVED_ELSEWHERE = {
     "the first decision wins": "approval.granted approval.denied approval.expired",
     "the last writer wins, without a review": """
         member.moved member.reinstated ca.vouched guest.probes_changed acme.account_bound
-        acme.contact_changed acme.key_changed""",
+        acme.contact_changed acme.key_changed access.owner_set""",
     "the next report or renewal replaces it": """
         certificate.served certificate.renewal_requested certificate.renewal_failed guest.served""",
     "the first copy is kept, and any copy wins": "ca.root_key_shared ca.root_key_declined",

@@ -206,27 +206,6 @@ def test_key_is_revoked_after_its_certificate_has_ended(real_broker, certmesh, m
     assert real_broker.ledger.is_ssh_key_revoked("user", row.key_hash)
 
 
-@pytest.mark.parametrize("kind", ["ssh", "guest", "token", "login"])
-def test_ended_access_still_leads_to_the_rest(real_broker, certmesh, kind):
-    match kind:
-        case "ssh":
-            sign_user(real_broker, "alice", make_ssh_public_key())
-        case "guest":
-            issue(real_broker, "alice")
-        case "token":
-            certmesh("token", "create", "alice")
-        case "login":
-            login.enable(real_broker)
-            login.sign_in(real_broker)
-    for label in ("phone-alice", "laptop-alice"):
-        issue(real_broker, label)
-    name = login.ALICE if kind == "login" else "alice"
-    assert certmesh("login", "revoke", name, "--yes", "--json").body["changed"]
-    done = certmesh("login", "revoke", "phone-alice", "--yes", "--json")
-    assert done.status == Exit.ATTENTION
-    assert [one["name"] for one in done.body["enforcement"]["other_access"]] == ["laptop-alice"]
-
-
 def test_also_ends_an_unrelated_name_and_lists_those_like_it(real_broker, certmesh):
     for label in ("erin", "esmith", "phone-esmith"):
         issue(real_broker, label)
@@ -247,12 +226,12 @@ def test_also_does_not_hide_a_mistyped_person(real_broker, certmesh, person, sta
 @pytest.mark.parametrize(
     ("device", "user", "is_listed"),
     [
-        ("phone-mary-jo", "mary-jo", True),
-        ("phone-dora", "Dora@example.org", True),
+        ("phone-mary-jo", "mary-jo", False),
+        ("phone-dora", "Dora@example.org", False),
         ("bob", "bob2", True),
-        ("bob2", "bob", True),
+        ("bob2", "bob", False),
         ("bob", "bobs-laptop", True),
-        ("bobs-phone", "bob", True),
+        ("bobs-phone", "bob", False),
         ("bob", "bobby", False),
         ("cam1", "cam12", False),
     ],

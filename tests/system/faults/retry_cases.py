@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.clock import wall_clock_s
+from broker.wire.access import SetOwner
 from broker.wire.approval import ApprovalListView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority
 from broker.wire.backup import TakeBackup
@@ -326,6 +327,7 @@ CASES: dict[type[Request], RetryCase] = {
     RevokeSSHUser: _make_console_retry_case(
         lambda _: RevokeSSHUser("", KEY, "lost", False, OPERATOR)
     ),
+    SetOwner: _make_console_retry_case(lambda _: SetOwner(None, "tv", "anna", OPERATOR)),
     ChangeGuestProbes: _make_console_retry_case(
         lambda _: ChangeGuestProbes("tv", ("tcp://tv.home.arpa:443",), (), OPERATOR)
     ),

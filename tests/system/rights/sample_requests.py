@@ -27,6 +27,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/enrollment/totp/confirm": {"code": "123456"},
     "POST /v1/invites": {"host": "guest"},
     "POST /v1/dashboard/grants/{name}": {},
+    "POST /v1/owners": {"access_kind": "device", "name": "nobody", "person": "anna"},
     "POST /v1/backups": {},
     "POST /v1/backups/copies": {"mode": "auto"},
     "PUT /v1/login/config": {

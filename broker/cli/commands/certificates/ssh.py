@@ -11,6 +11,7 @@ from broker.certfiles.ssh import (
     parse_public_key,
 )
 from broker.cli import user_files
+from broker.cli.commands.access import owner_option
 from broker.cli.commands.certificates import ssh_revoke, ssh_setup
 from broker.cli.context import CLIContext
 from broker.cli.node import removal
@@ -47,9 +48,16 @@ def ssh() -> None:
 @click.argument("key_file", metavar="KEY.pub")
 @click.option("--role", "roles", multiple=True, required=True, metavar="ROLE", help="Repeatable.")
 @click.option("--lifetime", type=DURATION, default="90d", help="Validity (default: 90d).")
+@owner_option
 @pass_session
 def sign(
-    ctx: CLIContext, *, label: str, key_file: str, roles: tuple[str, ...], lifetime: Duration
+    ctx: CLIContext,
+    *,
+    label: str,
+    key_file: str,
+    roles: tuple[str, ...],
+    lifetime: Duration,
+    owner: str,
 ) -> int:
     """Certify a user's public key, and write KEY-cert.pub.
 
@@ -63,7 +71,9 @@ def sign(
     key = parse_public_key(
         inputs.read_key_file(key_file), "the input" if key_file == "-" else key_file
     )
-    request = wire.SignSSHUserKey(label, key.line, inputs.parse_names(roles, "role"), lifetime.s)
+    request = wire.SignSSHUserKey(
+        label, key.line, inputs.parse_names(roles, "role"), lifetime.s, person=owner
+    )
     answer = ctx.create_api_client().call(request)
     line, file = f"{answer.certificate} {label}", ""
     if key_file != "-":

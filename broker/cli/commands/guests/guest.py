@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
 from broker.cli.api import service_grants
+from broker.cli.commands.access import owner_option
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     below_option,
@@ -106,6 +107,7 @@ def guest() -> None:
 @_short_chain_option
 @guest_probe_option
 @_output_option
+@owner_option
 @pass_session
 def sign(  # noqa: PLR0913 (one parameter per option)
     ctx: CLIContext,
@@ -119,6 +121,7 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     short_chain: bool,
     probes: tuple[str, ...],
     output: str,
+    owner: str,
 ) -> int:
     """Sign a CSR from a device.
 
@@ -130,7 +133,9 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     form, paths = choose_output_files(form, output, label, has_key=False)
     request = pki_input.load_without_password(csr).request()
     csr_names = certificate_formats.get_csr_names(request)
-    params = IssueGuestCertificate(label, request, names, use, lifetime.s if lifetime else 0)
+    params = IssueGuestCertificate(
+        label, request, names, use, lifetime.s if lifetime else 0, person=owner
+    )
     result = _request_certificate(ctx, params, csr_names)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
     files = certificate_formats.build_output_files(form, issued, None)
@@ -188,6 +193,7 @@ def _request_certificate(
 @_short_chain_option
 @guest_probe_option
 @_output_option
+@owner_option
 @pass_session
 def make(  # noqa: PLR0913 (one parameter per option)
     ctx: CLIContext,
@@ -203,6 +209,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     short_chain: bool,
     probes: tuple[str, ...],
     output: str,
+    owner: str,
 ) -> int:
     """Generate a key and certificate for a device.
 
@@ -227,6 +234,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
         use,
         lifetime.s if lifetime else 0,
         "made",
+        person=owner,
     )
     result = ctx.create_api_client().call(params)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from broker.certfiles.output_file import OutputFile
+from broker.cli.commands.access import owner_option
 from broker.cli.commands.guests.output import (
     below_option,
     format_granted_names,
@@ -49,6 +50,7 @@ from broker.wire.problems import ProblemCode
     help="Write that configuration to a private file, to keep the key out of shell histories.",
 )
 @guest_probe_option
+@owner_option
 @pass_session
 def invite(
     ctx: CLIContext,
@@ -59,6 +61,7 @@ def invite(
     client: str | None,
     output: str,
     probes: tuple[str, ...],
+    owner: str,
 ) -> int:
     """Create credentials for an ACME client.
 
@@ -71,7 +74,7 @@ def invite(
     require_format_fits(output, "text")
     paths = resolve_output_paths(output, label, ("",)) if output else ()
     invitation = ctx.create_api_client().call(
-        CreateGuestEABCredentials(label, names, below=domains)
+        CreateGuestEABCredentials(label, names, below=domains, person=owner)
     )
     address = get_ca_address(invitation.door)
     setup = acme_client_configs.build_params(invitation)

@@ -6,6 +6,7 @@ import click
 
 from broker.cli.api.client import APIClient
 from broker.cli.commands import enforcement
+from broker.cli.commands.access import owner_option
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
@@ -43,15 +44,18 @@ def token() -> None:
     type=DURATION,
     help="How long the token is valid (default: 30d, maximum: 366d).",
 )
+@owner_option
 @pass_session
-def create(ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Duration | None) -> None:
+def create(
+    ctx: CLIContext, *, name: str, scopes: tuple[Scope, ...], ttl: Duration | None, owner: str
+) -> None:
     """Create an API token. The token is shown only once.
 
     If an active token with this name and these scopes exists, the command succeeds without printing
     a token.
     """
     params, api = (
-        CreateAPITokenBody(name=name, scopes=scopes, ttl_s=ttl.s if ttl else 0),
+        CreateAPITokenBody(name=name, scopes=scopes, ttl_s=ttl.s if ttl else 0, person=owner),
         ctx.create_api_client(),
     )
     created = ctx.unless_done(lambda: api.post("/v1/tokens", TokenCreated, params))

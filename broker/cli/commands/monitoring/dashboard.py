@@ -9,6 +9,7 @@ import msgspec
 
 from broker.cli import user_files
 from broker.cli.commands import enforcement
+from broker.cli.commands.access import owner_option
 from broker.cli.commands.guests.output import choose_output_files, write_certificate_output_files
 from broker.cli.context import CLIContext
 from broker.cli.node import shared_settings
@@ -189,6 +190,7 @@ def disable(ctx: CLIContext, *, local: bool) -> None:
 @click.option(
     "--password-file", metavar="FILE", help="Read the p12 password from FILE (default: random)."
 )
+@owner_option
 @pass_session
 def grant(
     ctx: CLIContext,
@@ -199,6 +201,7 @@ def grant(
     output: str,
     lifetime: Duration | None,
     password_file: str | None,
+    owner: str,
 ) -> None:
     """Let a person log in, or change the person's scopes.
 
@@ -215,6 +218,7 @@ def grant(
         scopes or (own[-1].scopes if own else ("read",)),
         serial=serial,
         lifetime_s=lifetime.s if lifetime else 0,
+        owner=owner,
     )
     url = _build_address(ctx, _fetch_endpoints(ctx)).url
     has_access = any(entry.state == "active" for entry in own)

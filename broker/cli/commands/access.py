@@ -1,0 +1,100 @@
+"""`certmesh access`: show who has access, and record whose it is."""
+
+from typing import TypeVar
+
+import click
+
+from broker.cli.context import CLIContext
+from broker.cli.options import CommandGroup, pass_session
+from broker.cli.terminal.json_output import to_json_value
+from broker.errors import NotPrimaryError
+from broker.wire import access as wire
+from broker.wire.api import APIRequest
+from broker.wire.base import Reply
+from broker.wire.enforcement import ListAccess
+from broker.wire.reasons import Reason
+
+R = TypeVar("R", bound=Reply)
+
+owner_option = click.option(
+    "--owner", default="", metavar="PERSON", help="Whose it is, so that `login revoke` ends it."
+)
+
+
+@click.group(cls=CommandGroup)
+def access() -> None:
+    """Show who has access, and set owners."""
+
+
+@access.command("list")
+@click.argument("person", default="", metavar="[PERSON]")
+@pass_session
+def list_(ctx: CLIContext, *, person: str) -> None:
+    """List who has access, and with what.
+
+    Access without an owner comes last. With PERSON, this lists what they own and what may be theirs
+    because of its name.
+    """
+    view = _call(ctx, wire.ListOwners())
+    if person:
+        view = _select(ctx, view, person)
+    if ctx.json:
+        ctx.screen.print_json("access-list", to_json_value(view))
+        return
+    if not view.access:
+        ctx.screen.line(f"found no access for {person or 'anyone'}")
+        return
+    rows = [(one.person or "-", one.kind.value, one.name, one.detail) for one in view.access]
+    ctx.screen.print_table(("PERSON", "KIND", "NAME", "DETAIL"), rows)
+    if view.total > len(rows):
+        command = ctx.format_command("access list PERSON")
+        ctx.screen.print_note(f"showing {len(rows)} of {view.total}; for one person: {command}")
+    if any(not one.person and one.kind in wire.OWNABLE_KINDS for one in view.access):
+        command = ctx.format_command("access set-owner NAME PERSON")
+        ctx.screen.print_note(f"to set an owner: {command}")
+
+
+def _select(ctx: CLIContext, view: wire.OwnersView, person: str) -> wire.OwnersView:
+    """Return what `login revoke` would find, even if the view is truncated."""
+    found = {(one.kind, one.name): one.person for one in _call(ctx, ListAccess(person)).access}
+    entries = [one for one in view.access if (one.kind, one.name) in found]
+    listed = {(one.kind, one.name) for one in entries}
+    for (kind, name), owner in found.items():
+        if kind is not None and (kind, name) not in listed:
+            entries.append(wire.OwnedAccess(kind, name, owner))
+    return wire.OwnersView(tuple(entries), len(entries))
+
+
+@access.command("set-owner")
+@click.argument("name")
+@click.argument("person", default="", metavar="[PERSON]")
+@click.option("--none", is_flag=True, help="Remove the owner.")
+@click.option(
+    "--kind",
+    type=click.Choice([kind.value for kind in wire.OWNABLE_KINDS]),
+    help="Which one, if several have this name.",
+)
+@pass_session
+def set_owner(ctx: CLIContext, *, name: str, person: str, none: bool, kind: str | None) -> None:
+    """Set the owner of a device, SSH user or API token.
+
+    This grants nothing. `login revoke PERSON` ends all that PERSON owns. A dashboard grant has the
+    owner of the device with its name.
+    """
+    if bool(person) == none:
+        raise click.UsageError("give either PERSON or --none")
+    change = _call(ctx, wire.SetOwner(wire.AccessKind(kind) if kind else None, name, person))
+    if ctx.json:
+        ctx.screen.print_json("access-set-owner", to_json_value(change))
+        return
+    state = f"belongs to {change.person}" if change.person else "has no owner"
+    ctx.screen.line(f"the {wire.KIND_NOUNS[change.access_kind]} {change.name} {state}")
+
+
+def _call(ctx: CLIContext, request: APIRequest[R]) -> R:
+    try:
+        return ctx.create_api_client().call(request)
+    except NotPrimaryError as error:
+        if error.reason == Reason.PRIMARY_ELSEWHERE:
+            error.hint += "; upgrade the primary if it runs an older release"
+        raise

@@ -1,0 +1,19 @@
+"""The journal record of who owns a credential."""
+
+from broker.wire.base import JournalRecord
+from broker.wire.ids import Hex, Text
+
+
+class OwnerSet(JournalRecord, frozen=True, tag="access.owner_set"):
+    """A credential was given an owner, or none if `person` is empty. The last writer wins.
+
+    `credential_id` is a guest's ID, an SSH key's hash or a token's ID, so a renewal keeps the owner
+    and a later credential with the same name does not. `what` and `name` are for the audit log.
+    `is_unconfirmed` means that a token or session chose the owner of an existing device.
+    """
+
+    credential_id: Hex
+    what: Text
+    name: Text
+    person: Text
+    is_unconfirmed: bool = False
