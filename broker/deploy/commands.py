@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from broker.clock import monotonic_ms
-from broker.deploy import programs
+from broker.deploy import lineage, programs
 from broker.deploy.messages import Destination
 from broker.deploy.units import ReloadError
 
@@ -39,6 +39,7 @@ def run_recorded(destination: Destination) -> None:
     variables = {
         "CERTMESH_LIVE_DIR": directory,
         "RENEWED_LINEAGE": directory,
+        "RENEWED_DOMAINS": " ".join(lineage.read_domains(Path(directory))) if directory else "",
         "CERTMESH_KEY": f"{directory}/key.pem",
         "CERTMESH_CHAIN": f"{directory}/chain.pem",
         "CERTMESH_FULLCHAIN": f"{directory}/fullchain.pem",

@@ -9,6 +9,7 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from broker.deploy import lineage
 from broker.deploy.messages import Destination
 from broker.host import service_files
 from broker.runtime import unsafe_dirs
@@ -74,6 +75,7 @@ def write(destination: Destination, files: Mapping[str, bytes]) -> None:
         LookupError: The owner does not exist.
     """
     create_directory(destination)
+    files = {**lineage.build_files(destination, files), **files}
     private_mode = 0o640 if destination.group_readable else 0o600
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
     staged = {name: f".{name}.new" for name in files}
@@ -125,7 +127,7 @@ def remove(destination: Destination) -> None:
     # An earlier `cert add --pkcs12` may have left a keystore in a directory that it created.
     keystore = (KEYSTORE, KEYSTORE_PASSWORD) if destination.pkcs12 or destination.created else ()
     with contextlib.suppress(FileNotFoundError), _open(directory) as directory_fd:
-        for name in (*list_names(destination), *keystore):
+        for name in (*list_names(destination), *keystore, *lineage.list_managed(directory)):
             _unlink(name, directory_fd)
     for path in (directory, *directory.parents):
         if destination.created and path.is_relative_to(destination.created):
