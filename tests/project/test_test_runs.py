@@ -57,7 +57,7 @@ def test_make_test_all_runs_every_suite():
         ("@pytest.mark.skipif(True, reason='nginx is not installed')\ndef test_it(): ...", False),
         ("pytest.importorskip('nginx')", False),
         ("def test_it(): pytest.xfail('nginx is not installed')", False),
-        ("def test_it(): pytest.skip('KEYCLOAK_HOME is not set')", True),
+        ("def test_it(): pytest.skip('this test applies only to SQLite')", True),
     ],
 )
 def test_only_a_listed_skip_passes(tmp_path, source, is_allowed):

@@ -8,7 +8,7 @@ import re
 
 KEPT = re.compile(
     r"PATH|HOME|USER|LOGNAME|TMPDIR|PYTHONPATH|(PY)?TEST_.*"
-    r"|NETWORKS|OPENSSH_SUITES|KEYCLOAK_HOME|CONTAINERS_(STORAGE_)?CONF"
+    r"|NETWORKS|OPENSSH_SUITES|CONTAINERS_(STORAGE_)?CONF"
 )
 ORIGINAL = dict(os.environ)
 """For a test that downloads packages, and so needs this machine's proxy and trust settings."""

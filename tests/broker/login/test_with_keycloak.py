@@ -1,11 +1,7 @@
-"""Sign-in with a real Keycloak, set up as the guide says. Its start takes a minute of CPU time.
-
-Unpack Maven's `org.keycloak:keycloak-quarkus-dist:26.0.7:tar.gz`, and name that directory in
-`KEYCLOAK_HOME`. Keycloak keeps its database there.
-"""
+"""Sign-in with a real Keycloak, set up as its recipe says. It takes a minute of CPU to start."""
 
 import json
-import os
+import subprocess
 import time
 from pathlib import Path
 
@@ -23,11 +19,13 @@ from tests.support.login.servers import serve_login, write_provider_certificate
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
-from tests.support.services.third_party_programs import run_server_process
+from tests.support.services.third_party_programs import DOWNLOAD_DIR, run_server_process
 from workers.shared import oidc
+from workers.shared.peers import external_post
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
+ARCHIVE = DOWNLOAD_DIR / "keycloak.tar.gz"
 GROUPS_MAPPER = {
     "name": "groups",
     "protocol": "openid-connect",
@@ -60,18 +58,20 @@ REALM = {
 }
 
 
-@pytest.mark.skipif("KEYCLOAK_HOME" not in os.environ, reason="KEYCLOAK_HOME is not set")
+@pytest.mark.skipif(not ARCHIVE.exists(), reason="Keycloak is missing (sh contrib/keycloak.sh)")
 def test_browser_and_device_flow(
     make_mesh: MakeMesh, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keycloak, port, log = Path(os.environ["KEYCLOAK_HOME"]), reserve_ports(1), home / "keycloak.log"
-    (keycloak / "data/import").mkdir(parents=True, exist_ok=True)
+    keycloak, port, log = home / "keycloak", reserve_ports(1), home / "keycloak.log"
+    (keycloak / "data/import").mkdir(parents=True)
+    subprocess.run(["tar", "-xf", ARCHIVE, "-C", keycloak, "--strip-components=1"], check=True)
     (keycloak / "data/import/home.json").write_text(json.dumps(REALM))
     mesh = make_mesh()
     broker = mesh["atlas"].broker
     write_provider_certificate(broker, home)
     monkeypatch.setattr(acme, "ensure_listening", lambda _ctx: True)
     monkeypatch.setattr(oidc, "TIMEOUT_S", 120)  # a new JVM is slow to answer
+    monkeypatch.setattr(external_post, "CONNECT_S_MAX", 120)
     command = (
         *(str(keycloak / "bin/kc.sh"), "start-dev", "--import-realm", "--http-host=127.0.0.1"),
         *(f"--http-port={reserve_ports(1)}", f"--https-port={port}"),
