@@ -186,6 +186,7 @@ def _render_nginx_proxy_manager_config(setup: ACMEClientConfigParams) -> list[st
         "# the mesh, so public ones would no longer renew. For those, see",
         "# docs/recipes/nginx-proxy-manager.md.",
         "# Add this to the service in your Compose file, and recreate the container.",
+        f"# If it sets PUID, also run: sudo chown PUID {directory}/cli.ini",
         f"# Then request a Let's Encrypt certificate for {', '.join(setup.names)}.",
         "environment:",
         f"  LE_SERVER: {ca.directory_url}",
@@ -318,7 +319,7 @@ def _render_uacme_config(setup: ACMEClientConfigParams) -> list[str]:
 def _render_home_assistant_config(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "# Paste into Let's Encrypt app (add-on) > Configuration > Edit in YAML. Start the app,",
-        "# and add an automation that starts it monthly; it renews the certificate when due.",
+        "# and add an automation that starts it nightly; it renews the certificate when due.",
         f"# Your DNS server must resolve {setup.ca_address.host}; see: certmesh acme show",
         "domains:",
         *(f"  - {json.dumps(name)}" for name in setup.names),
@@ -398,13 +399,14 @@ def _render_proxmox_config(setup: ACMEClientConfigParams) -> list[str]:
     The key is in standard base64, which both of Perl's decoders read. Only one reads base64url.
     """
     domains = ";".join(setup.names)
+    account = "certmesh-" + re.sub("[^a-z0-9]", "-", setup.names[0])  # a cluster shares accounts
     key = setup.key.replace("-", "+").replace("_", "/") + "=" * (-len(setup.key) % 4)
     return [
         *_render_trust_store_commands(setup, "Proxmox VE"),
-        f"pvesh create /cluster/acme/account --name certmesh --contact {PLACEHOLDER_EMAIL} \\",
+        f"pvesh create /cluster/acme/account --name {account} --contact {PLACEHOLDER_EMAIL} \\",
         f"  --directory {setup.ca_address.directory_url} \\",
         f"  --eab-kid {setup.kid} --eab-hmac-key {key}",
-        f"pvenode config set --acme {shlex.quote(f'account=certmesh,domains={domains}')}",
+        f"pvenode config set --acme {shlex.quote(f'account={account},domains={domains}')}",
         "pvenode acme cert order",
     ]
 
