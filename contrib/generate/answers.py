@@ -242,6 +242,7 @@ ANSWERS: dict[str, Shape] = {
             None,
             {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
             | {"advice": str, "settings": str, "changes": list[str]}
+            | {"site_lines": str, "reason": str}
             | CHANGED,
         ),
     ),

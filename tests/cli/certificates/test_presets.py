@@ -1,14 +1,17 @@
 """`cert add --for` prints a whole sample only where it cannot disturb the server."""
 
+import os
 import re
 import socket
 import subprocess
 from ipaddress import ip_address
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates.services import presets
+from broker.cli.commands.certificates.services import output, presets
+from broker.cli.context import CLIContext
 from broker.deploy.service import ServiceCertificateConfig
 from broker.host import distro, listeners
 
@@ -129,7 +132,7 @@ def test_derivative_of_ubuntu_gets_debians_commands(load_on):
 @pytest.mark.parametrize("os_release", ["ID=alpine", "ID=nixos", ""])
 def test_other_distribution_gets_settings_without_commands(load_on, os_release):
     for name, preset in load_on(os_release).items():
-        advice, setup, settings = print_for(preset)
+        advice, setup, settings, *_ = print_for(preset)
         assert (bool(advice), setup, "/tls/" in settings) == (True, "", name != "proxmox")
     assert "apt" not in distro.format_install_hint("polkit") + distro.format_remove_hint("certmesh")
 
@@ -188,7 +191,11 @@ def test_proxmox_replaces_the_owners_files_only_after_saving_them(tmp_path, own)
 @pytest.mark.parametrize(
     ("program", "site", "warns"),
     [
-        ("nginx", "listen 443 ssl;\nserver_name wiki.lan;", True),
+        ("nginx", "listen 443 ssl;\nserver_name wiki.lan;", False),
+        ("nginx", "listen 443 ssl; server_name *.lan;", True),
+        ("nginx", "listen 443 ssl default_server; server_name _;", False),
+        ("nginx", "listen 443 ssl default_server; listen [::]:443 ssl;", True),
+        ("apache", "<VirtualHost *:443>\nServerName wiki.lan\nSSLEngine on\n</VirtualHost>", False),
         ("nginx", "listen 80;\nserver_name wiki.lan;", False),
         ("nginx", None, True),
         ("apache", "<VirtualHost *:443>", True),
@@ -216,7 +223,7 @@ def test_advice_keeps_the_default_site_of_a_port_in_use(instruct, program, site,
 )
 def test_nginx_site_listens_where_the_other_sites_do(instruct, bound, site, sockets, expected):
     bound += map(ip_address, sockets)
-    assert re.findall(r'"listen (\S+) ssl;"', instruct("nginx", site).advice) == expected
+    assert re.findall(r"listen (\S+) ssl;", instruct("nginx", site).site_lines) == expected
 
 
 @pytest.fixture
@@ -304,6 +311,49 @@ def test_apache_sample_joins_only_sites_that_keep_their_clients(
     assert bool(instruct_beside("apache", {"sites-enabled/000.conf": site}).setup) == has_sample
 
 
-def test_advice_says_which_name_already_has_a_site(instruct):
-    advice = instruct("nginx", "server_name vault.lan;", name="new.lan vault.lan").advice
-    assert "vault.lan" in advice.partition("old.conf")[0]
+def test_reason_says_which_name_already_has_a_site(instruct):
+    reason = instruct("nginx", "server_name vault.lan;", name="new.lan vault.lan").reason
+    assert "vault.lan" in reason.partition("old.conf")[0]
+
+
+@pytest.mark.parametrize(
+    ("site", "lacking"),
+    [
+        ("listen 192.0.2.1:443 ssl; server_name wiki.lan b.lan;", []),
+        ("listen 443 ssl; server_name wiki.lan;", ["server_name b.lan;"]),
+        ("listen 80; server_name wiki.lan b.lan;", ["listen 443 ssl;"]),
+        ("listen 443 ssl; server_name _;", ["listen 443 ssl;", "server_name wiki.lan b.lan;"]),
+    ],
+)
+def test_nginx_site_gets_only_the_lines_that_it_lacks(instruct, site, lacking):
+    assert instruct("nginx", site, name="wiki.lan b.lan").site_lines.splitlines() == lacking
+
+
+@pytest.mark.parametrize(("listen", "warns"), [("[::]:80", False), ("192.0.2.1:80", True)])
+def test_site_on_one_address_is_not_opened_without_a_warning(instruct, listen, warns):
+    advice = instruct("nginx", f"listen {listen}; server_name wiki.lan;").advice
+    assert ("reachable" in advice) == warns
+
+
+def test_traefik_reload_reaches_a_linked_directory(tmp_path):
+    for name in ("etc", "sites"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "etc/dynamic").symlink_to("../sites")
+    (file := tmp_path / "sites/web.yml").write_text("keyFile: /tls/key.pem")
+    os.utime(file, (0, 0))
+    command = presets.load("debian")["traefik"].command.format(directory="/tls")
+    run_shell(command.replace("/etc/traefik", f"{tmp_path}/etc"))
+    assert file.stat().st_mtime > 0
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+def test_steps_are_the_lines_to_paste_and_then_a_renewal(instruct, tmp_path, capsys, verbose):
+    steps = instruct("nginx", "listen 80; server_name wiki.lan;")
+    ctx = CLIContext(home_option=str(tmp_path), verbose=verbose)
+    report = SimpleNamespace(state="installed", detail="no answer", fails_crl_test=False)
+    service, config = SimpleNamespace(path=tmp_path), ServiceCertificateConfig("web")
+    output.print_next_steps(ctx, service, config, report, "nginx", steps)
+    out, err = capsys.readouterr()
+    assert out == f"listen 443 ssl;\n{steps.settings}"
+    assert err.endswith("cert renew web\n")
+    assert ("old.conf" in err) == verbose

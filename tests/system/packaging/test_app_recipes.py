@@ -62,7 +62,7 @@ def test_pihole_preset_is_served_after_its_printed_steps(site):
     site.shell("useradd --system pihole")
     start_appliance(site, "pihole-FTL", 443)
     link = '[ "$2" != webserver.tls.cert ] || ln -sf "$3" /srv/pihole-FTL.pem'
-    install_script(site, "pihole-FTL", link)
+    install_script(site, "pihole-FTL", f"{link}; systemctl try-restart pihole-FTL")
     done = site.add("pihole", "--for pihole", Exit.ATTENTION)
     assert "untested" in done.stderr
     site.shell(done.stdout[done.stdout.index("\nsudo ") :])

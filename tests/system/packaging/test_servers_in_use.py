@@ -113,9 +113,7 @@ systemctl reload $unit
 ADD_BLOCK = """
 cat >>/etc/nginx/sites-enabled/old <<EOF
 server {
-    $(grep -o '"listen [^"]*"' /srv/advice | tr -d '"')
     $(cat /srv/settings)
-    server_name $name;
     $(grep -E 'root|auth_basic' /etc/nginx/sites-enabled/old)
 }
 EOF
@@ -214,7 +212,7 @@ SERVERS = {
         NGINX.format(listen="443 ssl"),
         OLD_HTTPS,
         NEW_HTTPS,
-        COPY_SITE.format(file="/etc/nginx/sites-enabled/old"),
+        ADD_BLOCK,
     ),
     "nginx-lan": Server(
         "nginx", NGINX.format(listen=f"{ADDRESS}:443 ssl"), OLD_HTTPS, NEW_HTTPS, ADD_BLOCK
@@ -330,7 +328,6 @@ def test_old_site_is_unchanged_and_protected_after_the_printed_steps(site, lapto
     assert printed.startswith("sudo ") != bool(server.edit), (done.stdout, done.stderr)
     if server.edit:
         site.write("/srv/settings", printed)
-        site.write("/srv/advice", done.stderr)
         site.shell(f"name={name} unit={server.unit}\n{server.edit}")
     else:
         site.shell(printed)

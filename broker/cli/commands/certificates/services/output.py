@@ -1,6 +1,7 @@
 """What `certmesh cert add` prints once the node has deployed the certificate."""
 
 import shlex
+import sys
 from collections.abc import Iterable
 
 from broker.cli.commands.certificates.services import certs, changes, destination, presets
@@ -160,16 +161,33 @@ def print_next_steps(
         ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, instructions.advice, config.label)
         if not ctx.json:
             ctx.screen.print_multiline(instructions.settings)
+            _print_reload_test(ctx, config)
         return Exit.ATTENTION
     needs_settings = (report.detail and not report.fails_crl_test) or result.is_unverified
     if preset and needs_settings and not ctx.json:
-        ctx.screen.print_note(
-            f"{preset} does not serve it yet: {report.detail}"
-            if report.detail
-            else f"skip the following if {preset} already uses these files"
-        )
-        ctx.screen.print_note(f"{instructions.advice} To check: {ctx.format_command('status')}")
-        ctx.screen.print_multiline(instructions.setup or instructions.settings)
+        _print_instructions(ctx, preset, report.detail, instructions)
+        _print_reload_test(ctx, config)
     elif report.detail:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
     return Exit.ATTENTION if report.detail or access_problem else Exit.OK
+
+
+def _print_instructions(
+    ctx: CLIContext, preset: str, problem: str, instructions: presets.Instructions
+) -> None:
+    lines = instructions.setup or instructions.site_lines + instructions.settings
+    if not problem:
+        ctx.screen.print_note(f"skip the following if {preset} already uses these files")
+    elif ctx.verbose or not instructions.setup:  # the cause may be a mistake in an earlier edit
+        ctx.screen.print_note(f"{preset} does not serve it yet: {problem}")
+    if ctx.verbose and instructions.reason:
+        ctx.screen.print_note(f"{instructions.reason}.")
+    ctx.screen.print_note(instructions.advice)
+    ctx.screen.print_multiline(lines)
+
+
+def _print_reload_test(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
+    """The user's own reload leads to `served`, but says nothing about the one at a renewal."""
+    sys.stdout.flush()
+    command = ctx.format_command(f"cert renew {config.label}")
+    ctx.screen.print_note(f"Finally, test that a renewal reaches the service: {command}")

@@ -24,16 +24,23 @@ from broker.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_dns_name
 
 SYSTEMCTL_TIMEOUT_S = 10
+_NGINX_SPECIFIC_ADDRESS = r"\blisten\s+(?!(?:\*:|0\.0\.0\.0:|\[::\]:)?\d+[\s;])\S"
 _PLAIN_PATH = re.compile(r"[A-Za-z0-9/._@+-]+")
 """Paths that need no quoting in a shell or in any of the services' configuration files."""
 
 
 class Instructions(NamedTuple):
-    """How to make a service use its certificate: shell commands, or settings to edit in."""
+    """How to make a service use its certificate: shell commands, or settings to edit in.
+
+    `site_lines` has what an nginx site lacks apart from the certificate's `settings`, and `reason`
+    says why there is no `setup`.
+    """
 
     advice: str
     setup: str = ""
     settings: str = ""
+    site_lines: str = ""
+    reason: str = ""
 
 
 class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -57,6 +64,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     default_port_only: bool = False
     settings: str = ""
     where: str = ""
+    where_https: str = ""
     keep_default: str = ""
     config_dir: str = ""
     former_directory: str = ""
@@ -122,7 +130,6 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "unit": config.unit or self.unit,
             "config_dir": self.config_dir,
             "port": port,
-            "listen": ", ".join(f'"listen {one} ssl;"' for one in endpoints),
             "name": next(filter(is_dns_name, dns_names), config.label),
             "names": " ".join(dns_names),
             "ipv6": self.ipv6.format(port=port) if listeners.has_ipv6_loopback() else "",
@@ -131,9 +138,9 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             settings = self.settings.format(**values)
             return Instructions(self.where.format(**values), settings=settings)
         if self.config_file and (conflict := self._find_conflict(config, dns_names, port)):
-            steps = f"{self.keep_default} {self.where}" if self._may_have_site(port) else self.where
-            advice = f"{conflict}. {steps.format(**values).strip()}"
-            return Instructions(advice, settings=self.settings.format(**values))
+            where, site_lines = self._plan_edit(dns_names, port, endpoints)
+            settings = self.settings.format(**values)
+            return Instructions(where.format(**values), "", settings, site_lines, conflict)
         settings = ""
         if self.syntax and self._may_have_site(port):
             settings = self.settings.format(**values)
@@ -146,6 +153,32 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return Instructions(
             f"Paste these lines into {shell}. {self.effect.format(**values)}", setup, settings
         )
+
+    def _plan_edit(
+        self, names: Sequence[str], port: int, endpoints: Sequence[str]
+    ) -> tuple[str, str]:
+        """Return the template of the advice that applies, and the other lines that a site lacks."""
+        if self.syntax is None:
+            return self.where, ""
+        files = []
+        with contextlib.suppress(OSError):
+            files = server_config.read(Path(self.config_file))
+        sites = virtual_hosts.list_listeners(self.syntax, files, port)
+        known, lines = set(names), ""
+        if self.syntax == "nginx":
+            known &= virtual_hosts.list_nginx_names(files)
+        if missing := [name for name in names if name not in known]:
+            lines = f"server_name {' '.join(missing)};\n"
+        if known and all(virtual_hosts.has_https_site(sites, name) for name in known):
+            return self.where_https, lines
+        advice = [self.where]
+        if self.syntax == "nginx":
+            lines = "".join(f"listen {one} ssl;\n" for one in endpoints) + lines
+            if not files or server_config.locate(files, _NGINX_SPECIFIC_ADDRESS):
+                advice.append("Listen only at addresses where this site should be reachable.")
+        if self._may_have_site(port) and not virtual_hosts.has_explicit_default(sites):
+            advice.insert(0, self.keep_default)
+        return " ".join(advice), lines
 
     def _may_have_site(self, port: int) -> bool:
         try:

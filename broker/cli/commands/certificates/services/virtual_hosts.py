@@ -25,6 +25,7 @@ class Listener(NamedTuple):
     address: str
     is_shareable: bool
     is_default: bool = False
+    https_names: str = ""
 
 
 def list_listeners(syntax: Syntax, files: Sequence[ConfigFile], port: int) -> list[Listener]:
@@ -41,6 +42,22 @@ def can_add(sample: Path, listeners: Sequence[Listener], placeholders: Collectio
         _keeps_default(sample, [one for one in listeners if one.address == address], placeholders)
         for address in addresses
     )
+
+
+def has_explicit_default(listeners: Sequence[Listener]) -> bool:
+    """Return whether each address has a default site, which a new site cannot displace."""
+    defaults = {one.address for one in listeners if one.is_default}
+    return bool(defaults) and defaults == {one.address for one in listeners}
+
+
+def has_https_site(listeners: Sequence[Listener], name: str) -> bool:
+    """Return whether a site lists this very name. One with a wildcard needs its certificate."""
+    return any(name in one.https_names.lower().split() for one in listeners)
+
+
+def list_nginx_names(files: Sequence[ConfigFile]) -> set[str]:
+    text = re.sub("[\"']", "", "\n".join(file.text for file in files)).lower()
+    return set(" ".join(re.findall(r"\bserver_name\s([^;]*)", text)).split())
 
 
 def _keeps_default(sample: Path, listeners: list[Listener], placeholders: Collection[Path]) -> bool:
@@ -67,6 +84,7 @@ def _parse_nginx(file: ConfigFile, port: int) -> list[Listener]:
                     "*" if address in {"", "0.0.0.0"} else address,  # noqa: S104 (not a bind)
                     is_shareable=is_https and is_selective,
                     is_default="default_server" in options,
+                    https_names=" ".join(names) if "ssl" in options else "",
                 )
             )
     return listeners
@@ -84,7 +102,8 @@ def _parse_apache(file: ConfigFile, port: int) -> list[Listener]:
         for endpoint in endpoints.split():
             address, _, site_port = endpoint.replace("_default_", "*").rpartition(":")
             if site_port == str(port):
-                listeners.append(Listener(file.path, address, is_shareable))
+                served = " ".join(names) if is_https else ""
+                listeners.append(Listener(file.path, address, is_shareable, https_names=served))
             elif not site_port.isdigit():  # every port, or a variable
                 listeners.append(Listener(file.path, endpoint, is_shareable=False))
     return listeners
