@@ -84,6 +84,18 @@ class Binding(msgspec.Struct, frozen=True, rename="pascal"):
     host_port: str = ""
 
 
+class PublishedPort(msgspec.Struct, frozen=True):
+    """An address and port of the host, and the container's port to which they lead."""
+
+    address: str
+    port: int
+    inner_port: int
+
+    @property
+    def is_on_loopback(self) -> bool:
+        return self.address in {"", "0.0.0.0", "::", "127.0.0.1"}  # noqa: S104 (nothing is bound)
+
+
 class Network(msgspec.Struct, frozen=True, rename="pascal"):
     """The bindings of each port, by a name such as `443/tcp`."""
 
@@ -94,6 +106,7 @@ class HostConfig(msgspec.Struct, frozen=True, rename="pascal"):
     """`network_mode` is `container:ID` if it uses another container's network."""
 
     network_mode: str = ""
+    port_bindings: dict[str, list[Binding] | None] | None = None
 
 
 class Container(msgspec.Struct, frozen=True, rename="pascal"):
@@ -107,6 +120,29 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
     config: Config = Config()
     network_settings: Network = Network()
     host_config: HostConfig = HostConfig()
+
+    @property
+    def plain_name(self) -> str:
+        return self.name.removeprefix("/")
+
+    @property
+    def compose_service(self) -> str:
+        """The Compose service that it runs, or "", also for a container of `compose run`."""
+        labels = self.config.labels or {}
+        if labels.get("com.docker.compose.oneoff") == "True":
+            return ""
+        return labels.get("com.docker.compose.service", "")
+
+    @property
+    def published_ports(self) -> list[PublishedPort]:
+        """The TCP ports that it publishes, or will once it runs."""
+        ports = self.network_settings.ports or self.host_config.port_bindings or {}
+        return [
+            PublishedPort(one.host_ip, int(one.host_port), int(port.removesuffix("/tcp")))
+            for port, bindings in ports.items()
+            for one in bindings or ()
+            if port.removesuffix("/tcp").isdecimal() and one.host_port.isdecimal()
+        ]
 
     @property
     def activity(self) -> Activity:
@@ -164,7 +200,7 @@ def inspect(engine: str, name: str) -> Container:
     except MalformedMessageError:
         raise ReloadError(f"{engine} did not describe the container {name}") from None
     # The engines also take a name such as `db` for the start of another container's ID.
-    if not found or found[0].name.removeprefix("/") != name:
+    if not found or found[0].plain_name != name:
         raise NoContainerError(f"{Path(engine).name} has no container with the name {name}")
     state = replace(found[0].state, was_stopped=_was_stopped(engine, found[0]))
     return replace(found[0], state=state)
@@ -280,7 +316,7 @@ def _restart_with_network_users(engine: str, container: Container, timeout_ms: i
 
 
 def _restart_unit(engine: str, container: Container, unit: str, timeout_ms: int) -> None:
-    name, deadline_ms = container.name.removeprefix("/"), monotonic_ms() + timeout_ms
+    name, deadline_ms = container.plain_name, monotonic_ms() + timeout_ms
     commands.run([programs.find("systemctl"), "restart", "--", unit], timeout_ms, {})
     while monotonic_ms() < deadline_ms and units.show([unit], INSPECT_MS / 1000)[0].is_running:
         with contextlib.suppress(ReloadError):  # the unit is still creating it
@@ -292,7 +328,7 @@ def _restart_unit(engine: str, container: Container, unit: str, timeout_ms: int)
 
 
 def _restart(engine: str, container: Container, timeout_ms: int) -> None:
-    name = container.name.removeprefix("/")
+    name = container.plain_name
     _run(engine, timeout_ms, "restart", container.id)
     try:
         _require_running(engine, inspect(engine, name))
@@ -306,7 +342,7 @@ def _restart(engine: str, container: Container, timeout_ms: int) -> None:
 
 def _require_running(engine: str, before: Container) -> None:
     select.poll().poll(units.SETTLE_MS)
-    after = inspect(engine, name := before.name.removeprefix("/"))
+    after = inspect(engine, name := before.plain_name)
     if after.state.status != "running" or after.restart_count > before.restart_count:
         raise ReloadError(f"{name} exited right afterward; see {Path(engine).name} logs {name}")
 
@@ -321,9 +357,14 @@ def list_all(engine: str) -> list[Container]:
     return found
 
 
+def read_archive(engine: str, container: Container, path: str) -> bytes:
+    """Return a file as a tar archive. The container may be stopped, and nothing runs in it."""
+    return _run(engine, INSPECT_MS, "cp", f"{container.id}:{path}", "-")
+
+
 def list_network_users(engine: str, container: Container) -> list[Container]:
     """Return the running containers that lose their network when Docker restarts this one."""
-    modes = {f"container:{container.id}", f"container:{container.name.removeprefix('/')}"}
+    modes = {f"container:{container.id}", f"container:{container.plain_name}"}
     return [
         other
         for other in (list_all(engine) if Path(engine).name == "docker" else ())
@@ -338,7 +379,7 @@ def find_unit(container: Container) -> str:
     """
     if not commands.has_systemd():
         return ""
-    labels, name = container.config.labels or {}, re.escape(container.name.removeprefix("/"))
+    labels, name = container.config.labels or {}, re.escape(container.plain_name)
     if label := labels.get("PODMAN_SYSTEMD_UNIT"):
         with contextlib.suppress(ReloadError):  # the label names no unit
             if (state := units.show([label], INSPECT_MS / 1000)[0]).is_running:

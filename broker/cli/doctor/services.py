@@ -11,9 +11,9 @@ from broker.certfiles import chain_check
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
-from broker.cli.node.privileges import ACCOUNT
+from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
-from broker.cli.service import unit_warnings
+from broker.cli.service import container_lookup, unit_warnings
 from broker.cli.terminal.check_output import State
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, list_configs
@@ -120,6 +120,20 @@ def check_units(node: DoctorContext) -> Iterator[Finding]:
 def check_containers(node: DoctorContext) -> Iterator[Finding]:
     yield from _check_container_signals(node)
     yield from _check_docker_group(node)
+    yield from _check_renamed_containers(node)
+
+
+def _check_renamed_containers(node: DoctorContext) -> Iterator[Finding]:
+    """A renamed container goes on serving, so nothing else notices before the next renewal."""
+    for config in _read_configs(node):
+        if not config.container:
+            continue
+        with run_as_root_if_started_as_root() as is_root:
+            name = container_lookup.find_successor(config.destination) if is_root else ""
+        if name:
+            detail = f"{config.container} is gone, and nothing reloads {name}, which has its files"
+            edit = node.format_command(f"cert edit {config.label} --container {name}")
+            yield Finding("containers", "warn", detail, f"sudo {edit}")
 
 
 def _check_container_signals(node: DoctorContext) -> Iterator[Finding]:

@@ -333,7 +333,7 @@ def complete_options(
     if has_no_probe:
         options["probes"] = ()
     probe_wait = options["probe_wait"]
-    container = service_container.fill_in(options, preset) if options["container"] else None
+    container = service_container.fill_in(ctx, options, preset) if options["container"] else None
     if preset:
         presets.load()[preset].fill_in(options)
     if has_no_probe:

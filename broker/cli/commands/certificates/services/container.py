@@ -2,60 +2,103 @@
 
 import json
 import re
+import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
+from broker.cli.commands.certificates.services import certs, container_owner, container_program
 from broker.cli.commands.certificates.services.presets import Instructions
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.deploy import containers, programs, units
+from broker.cli.service import container_lookup, root_helper
+from broker.deploy import containers, units
 from broker.deploy.containers import Container
+from broker.deploy.messages import Destination
 from broker.deploy.service import ServiceCertificateConfig
 from broker.display.duration import Duration
-from broker.errors import ConflictError, ForbiddenError, NotFoundError
-from broker.settings.advertised_addresses import join_host_port
+from broker.errors import ConflictError, ForbiddenError
+from broker.host import listeners
+from broker.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
 
 RESTART_WAIT = Duration.parse("2m")
+SELINUX = Path("/sys/fs/selinux/enforce")
 _NAME = re.compile(r"(?:(docker|podman):)?([A-Za-z0-9][A-Za-z0-9_.-]{0,252})")
 
 
-def fill_in(options: dict[str, Any], preset: str | None) -> Container:
+def fill_in(ctx: CLIContext, options: dict[str, Any], preset: str | None) -> Container:
     """Inspect the container, and set the options of `cert add` that follow from it."""
     if preset or options["unit"] or options["run_as"]:
         raise click.UsageError(
             "--container cannot be used with --for, --reload, --restart or --run-as; it restarts "
             "the container, or runs COMMAND in it"
         )
-    if not (match := _NAME.fullmatch(options["container"])):
-        raise click.UsageError(
-            f"--container takes NAME, docker:NAME or podman:NAME, not {options['container']!r}"
-        )
-    name, command = match[2], options["command"]
+    engines, name = _parse_name(options["container"])
+    command = options["command"]
+    certs.check_label(options["label"])
     with run_as_root_if_started_as_root() as is_root:
         if not is_root:
             raise ForbiddenError(
                 f"only root can let this host reload the container {name}",
-                hint="repeat the command with sudo on the container's host; for a rootless engine, "
-                f"use: --to DIR -- podman exec {name} COMMAND",
+                hint="repeat the command with sudo on the container's host; for rootless Podman, "
+                "follow its recipe in the manual",
             )
-        engine, container = _find((match[1],) if match[1] else containers.ENGINES, name)
+        recorded = _read_description(ctx, options["label"])
+        engine, container = container_lookup.find(engines, name, recorded)
         if not command:
             _require_restartable(engine, container)
-    options.update(container=name, engine=engine, restart=not command)
-    options.update(root_command=command, command=())
-    if not options["owner"] and re.fullmatch(r"[0-9]+(:[0-9]+)?", container.config.user):
-        options["owner"] = container.config.user
+        probes = tuple(dict.fromkeys(_locate_probe(container, url) for url in options["probes"]))
+        if options["owner"]:
+            owner = container_owner.resolve(engine, container, options["owner"])
+        else:
+            program = _find_program(container, probes)
+            owner = container_owner.choose(engine, container, program, recorded)
+    options.update(container=container.plain_name, engine=engine, restart=not command)
+    options.update(root_command=command, command=(), owner=owner, probes=probes)
     if not command:
         options["hook_timeout"] = options["hook_timeout"] or RESTART_WAIT
-        if options["probes"]:
+        if probes:
             options["probe_wait"] = options["probe_wait"] or RESTART_WAIT
     return container
 
 
+def _parse_name(text: str) -> tuple[tuple[str, ...], str]:
+    """Return the engines to ask, and the name."""
+    if not (match := _NAME.fullmatch(text)):
+        raise click.UsageError(f"--container takes NAME, docker:NAME or podman:NAME, not {text!r}")
+    return ((match[1],) if match[1] else containers.ENGINES), match[2]
+
+
+def _read_description(ctx: CLIContext, label: str) -> Destination:
+    helper = root_helper.find(ctx.home)
+    recorded = helper.read_description(label) if helper else None
+    return recorded or Destination()
+
+
+def _locate_probe(container: Container, url: str) -> str:
+    """Move a target on loopback to the address at which the container offers its port."""
+    target = parse_tls_probe_target(url)
+    if target.host != LOCAL_HOST:
+        return url
+    if container.host_config.network_mode == "host" and not target.is_loopback_only:
+        return replace(target, host=listeners.choose_address(target.port, target.host)).url
+    published = [one for one in container.published_ports if one.port == target.port]
+    if not published or any(one.is_on_loopback for one in published):
+        return url
+    return replace(target, host=published[0].address).url
+
+
+def _find_program(container: Container, probes: Sequence[str]) -> container_program.Process | None:
+    inner = {one.port: one.inner_port for one in container.published_ports}
+    ports = [parse_tls_probe_target(url).port for url in probes] or list(inner)
+    return container_program.find(container.state.pid, {inner.get(port, port) for port in ports})
+
+
 def _require_restartable(engine: str, container: Container) -> None:
-    name = container.name.removeprefix("/")
+    name = container.plain_name
     try:
         if unit := containers.find_unit(container):
             hint = containers.advise(engine, container, unit)
@@ -67,33 +110,10 @@ def _require_restartable(engine: str, container: Container) -> None:
         ) from None
 
 
-def _find(engines: tuple[str, ...], name: str) -> tuple[str, Container]:
-    found, reasons = {}, []
-    for engine in filter(None, map(programs.find, engines)):
-        try:
-            if containers.is_engine_stopped(engine):
-                reasons.append("Docker is not running")
-                continue
-            container = containers.inspect(engine, name)
-            found[container.id] = engine, container  # `docker` may be a wrapper for Podman
-        except units.ReloadError as error:
-            reasons.append(str(error))
-    if len(found) > 1:
-        raise ConflictError(
-            f"both Docker and Podman have a container named {name}",
-            hint=f"use --container docker:{name} or --container podman:{name}",
-        )
-    if not found:
-        reason = "; ".join(reasons) or f"this host has no {' or '.join(engines)}"
-        raise NotFoundError(
-            f"cannot find the container {name}: {reason}",
-            hint=f"create it first, and give the name that sudo {engines[0]} ps --all shows",
-        )
-    return found.popitem()[1]
-
-
 def build_instructions(config: ServiceCertificateConfig, container: Container) -> Instructions:
     """Return the Compose lines that the container lacks. They are empty if its mounts are right."""
+    if not container.id:
+        return Instructions("")
     with run_as_root_if_started_as_root():
         files = container.list_mounted_files(config.place)
         if not files and container.find_directory(config.place):
@@ -104,7 +124,11 @@ def build_instructions(config: ServiceCertificateConfig, container: Container) -
         if files
         else "does not mount the directory. Add it"
     )
-    volume = json.dumps(f"{config.place}:{config.place}:ro".replace("$", "$$"), ensure_ascii=False)
+    # `z` relabels the directory, which could lock other programs out of one that existed before.
+    mode = "ro,z" if config.created and SELINUX.exists() else "ro"
+    volume = json.dumps(
+        f"{config.place}:{config.place}:{mode}".replace("$", "$$"), ensure_ascii=False
+    )
     return Instructions(
         f"the container {config.container} {problem}, with these Compose lines or with -v. Have "
         "the program read fullchain.pem and key.pem there, and recreate the container.",
@@ -113,35 +137,44 @@ def build_instructions(config: ServiceCertificateConfig, container: Container) -
 
 
 def print_notes(ctx: CLIContext, config: ServiceCertificateConfig, container: Container) -> None:
-    """Say what the program in the container needs, before the command waits for its port."""
-    name, note = config.container, ctx.screen.print_note
-    with run_as_root_if_started_as_root():
-        inside = container.find_directory(config.place)
-        users = containers.list_network_users(config.engine, container) if config.restart else []
-    if names := ", ".join(one.name.removeprefix("/") for one in users):
-        note(f"each restart of {name} also restarts what uses its network: {names}")
-    if inside:
-        note(f"in {name}, the files are {Path(inside, 'fullchain.pem')} and key.pem beside it")
-    if config.owner == "root":
-        user = container.config.user if container.config.user not in {"", "root"} else ""
-        note(
-            f"only root can read the key; if the program starts as {user or 'another user'}, add "
-            "--user UID[:GID]"
-        )
-    if not config.probes and (ports := _list_published_ports(container)):
-        note(f"{name} publishes {', '.join(ports)}; give its TLS port with --probe")
+    """Say what will happen to the container, before the command waits for its port."""
+    name, notes = config.container, []
     if container.state.status not in {"running", "restarting"}:
-        note(f"{name} is not running, and renewals will not start it")
-    elif inside and config.restart and config.probes:
-        note(f"{name} will be restarted, and has {config.probe_wait_ms / 1000:g} s to serve them")
+        notes.append(f"{name} is not running, and renewals will not start it")
+    if container.id:
+        with run_as_root_if_started_as_root():
+            program = _find_program(container, config.probes)
+            inside = container.find_directory(config.place)
+            notes.append(_describe_restart(ctx, config, container, program))
+            notes.append(container_owner.describe_doubt(ctx, config, program))
+        if inside not in {"", config.place}:
+            notes.append(f"in {name}, the files are in {inside}")
+        notes.append(_describe_unprobed_ports(config, container))
+    for note in filter(None, notes):
+        ctx.screen.print_note(note)
 
 
-def _list_published_ports(container: Container) -> list[str]:
-    local = {"", "0.0.0.0", "::", "127.0.0.1"}  # noqa: S104 (nothing is bound here)
-    targets = {
-        b.host_port if b.host_ip in local else join_host_port(b.host_ip, int(b.host_port))
-        for port, bindings in (container.network_settings.ports or {}).items()
-        for b in bindings or ()
-        if port.endswith("/tcp") and b.host_port.isdecimal()
-    }
-    return sorted(targets)
+def _describe_restart(
+    ctx: CLIContext,
+    config: ServiceCertificateConfig,
+    container: Container,
+    program: container_program.Process | None,
+) -> str:
+    if not config.restart:
+        return ""
+    text = f"certmesh restarts {config.container} for each new certificate"
+    if users := containers.list_network_users(config.engine, container):
+        text += f", and what uses its network: {', '.join(one.plain_name for one in users)}"
+    if program and (command := container_program.suggest_reload(program)):
+        edit = ctx.format_command(f"cert edit {config.label}")
+        text += f"; to reload {program.name} instead, run: sudo {edit} -- {shlex.join(command)}"
+    return text
+
+
+def _describe_unprobed_ports(config: ServiceCertificateConfig, container: Container) -> str:
+    published = {one.port for one in container.published_ports}
+    targets = map(parse_tls_probe_target, config.probes)
+    if not published or any(one.port in published or one.host != LOCAL_HOST for one in targets):
+        return ""
+    ports = ", ".join(map(str, sorted(published)))
+    return f"{config.container} publishes {ports}; give its TLS port with --probe"

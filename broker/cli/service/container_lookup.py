@@ -1,0 +1,83 @@
+"""Find the container that `--container` names, in whichever engine has it."""
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from broker.deploy import containers, programs, units
+from broker.deploy.containers import Container
+from broker.deploy.messages import Destination
+from broker.errors import ConflictError, NotFoundError
+
+
+def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str, Container]:
+    """Return the engine and the container with this name, or else of this Compose service.
+
+    The container that root has `recorded` counts as stopped while it does not exist. It then has
+    no ID.
+    """
+    found, reasons = _find_by_name(engines, name)
+    found = found or [pair for pair in _list_all(engines) if pair[1].compose_service == name]
+    # `docker` may be a wrapper for Podman.
+    found = list({one.id: (engine, one) for engine, one in found}.values())
+    if len(found) > 1:
+        choices = sorted(f"--container {Path(e).name}:{one.plain_name}" for e, one in found)
+        raise ConflictError(f"several containers match {name}", hint=f"use {' or '.join(choices)}")
+    if found:
+        return found[0]
+    if _is_recorded(engines, name, recorded):
+        if successor := find_successor(recorded):
+            raise NotFoundError(
+                f"the container {recorded.container} is gone, and {successor} mounts its files",
+                hint=f"use --container {successor}",
+            )
+        return recorded.engine, Container("", recorded.container, containers.State("removed"))
+    reason = "; ".join(reasons) or f"this host has no {' or '.join(engines)}"
+    raise NotFoundError(
+        f"cannot find the container or Compose service {name}: {reason}",
+        hint=f"start it first, or give the name that sudo {engines[0]} ps --all shows; for "
+        "rootless Podman, follow its recipe in the manual",
+    )
+
+
+def find_successor(destination: Destination) -> str:
+    """Return the running container that mounts the very directory of a missing one, or ""."""
+    existing = {one.plain_name: one for _, one in _list_all(containers.ENGINES)}
+    if destination.container in existing:
+        return ""
+    for name, one in existing.items():
+        sources = {mount.source for mount in one.mounts or ()}
+        if one.state.status == "running" and destination.directory in sources:
+            return name
+    return ""
+
+
+def _is_recorded(engines: Sequence[str], name: str, recorded: Destination) -> bool:
+    """Compose names a container PROJECT-SERVICE-NUMBER, or the same with underscores."""
+    pattern = rf"{re.escape(name)}|.+[-_]{re.escape(name)}[-_][0-9]+"
+    return Path(recorded.engine).name in engines and bool(re.fullmatch(pattern, recorded.container))
+
+
+def _find_by_name(
+    engines: Sequence[str], name: str
+) -> tuple[list[tuple[str, Container]], list[str]]:
+    """Return the matches, and why the other engines have none."""
+    found, reasons = [], []
+    for engine in filter(None, map(programs.find, engines)):
+        try:
+            if containers.is_engine_stopped(engine):
+                reasons.append("Docker is not running")
+            else:
+                found.append((engine, containers.inspect(engine, name)))
+        except units.ReloadError as error:
+            reasons.append(str(error))
+    return found, reasons
+
+
+def _list_all(engines: Sequence[str]) -> Iterator[tuple[str, Container]]:
+    for engine in filter(None, map(programs.find, engines)):
+        try:
+            if not containers.is_engine_stopped(engine):
+                yield from ((engine, one) for one in containers.list_all(engine))
+        except units.ReloadError:
+            continue
