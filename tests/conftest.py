@@ -11,11 +11,13 @@ import signal
 import tempfile
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
+from unittest import mock
 
 import hypothesis
 import msgspec
 import pytest
 
+from broker.host import resolver
 from broker.runtime.logfile import LogFile
 from broker.runtime.logs import setup_logs
 from broker.runtime.paths import Paths, resolve_node_paths
@@ -142,6 +144,14 @@ def paths(home: Path, settings: Settings) -> Paths:
         "[discovery]\nmdns = false\n"
     )
     return node
+
+
+@pytest.fixture(autouse=True)
+def dns_zone() -> Iterator[dict[str, set[str]]]:
+    """The addresses of services' names, in place of this machine's resolver."""
+    zone: dict[str, set[str]] = {}
+    with mock.patch.object(resolver, "resolve_name", lambda name: frozenset(zone.get(name, ()))):
+        yield zone
 
 
 @pytest.fixture(autouse=True)

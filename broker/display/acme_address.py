@@ -1,10 +1,10 @@
 """The ACME directory URL shared by all CA nodes, and the DNS records that it needs."""
 
-from collections.abc import Iterator
 from urllib.parse import urlsplit
 
 import msgspec
 
+from broker.display.dns_records import Record
 from broker.wire.acme import ACMEEndpointsView
 
 DEFAULT_ACME_PORT = 7646
@@ -33,6 +33,10 @@ class CAAddress(msgspec.Struct, frozen=True):
         return urlsplit(self.public_url).hostname or self.name or self.addresses[0]
 
     @property
+    def records(self) -> list[Record]:
+        return [Record(self.name, address) for address in self.addresses]
+
+    @property
     def directory_url(self) -> str:
         """The ACME directory URL."""
         if self.public_url:
@@ -52,27 +56,3 @@ def get_ca_address(endpoint: ACMEEndpointsView) -> CAAddress:
         root=endpoint.root,
         public_url=endpoint.url,
     )
-
-
-def iter_dns_config_snippets(ca_address: CAAddress) -> Iterator[tuple[str, tuple[str, ...]]]:
-    """Yield (DNS server type, configuration lines) pairs that resolve the CA's name."""
-    name, addresses = ca_address.name, ca_address.addresses
-    yield "hosts file", tuple(f"{address} {name}" for address in addresses)
-    yield "dnsmasq, Pi-hole", tuple(f"host-record={name},{address}" for address in addresses)
-    yield (
-        "Unbound, OPNsense",
-        tuple(
-            f'local-data: "{name}. {_get_dns_record_type(address)} {address}"'
-            for address in addresses
-        ),
-    )
-    yield "zone file", tuple(format_address_record(name, address) for address in addresses)
-
-
-def format_address_record(name: str, address: str) -> str:
-    """Return an A or AAAA record in zone file syntax."""
-    return f"{name}. {_get_dns_record_type(address)} {address}"
-
-
-def _get_dns_record_type(address: str) -> str:
-    return "AAAA" if ":" in address else "A"

@@ -24,6 +24,7 @@ from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.node import gaps, service_lifetimes
 from broker.node.deployments import save_changed_reports
 from broker.pki.operator_csr import parse_operator_csr
+from broker.policy import wildcards
 from broker.policy.names import canonicalize_sans
 from broker.renewal.deployed_certificates import list_certificates_in_use_by
 from broker.units import UnixSeconds
@@ -136,7 +137,10 @@ def sign_guest_csr(
     )
     issued = issue_guest_certificate(guests, batch, caller, guest, order)
     problems = (
-        list_external_name_constraint_warnings(guests.authority, guest.names)
+        (
+            *list_external_name_constraint_warnings(guests.authority, guest.names),
+            *wildcards.list_problems(guest.names),
+        )
         if guest.use == "server"
         else ()
     )

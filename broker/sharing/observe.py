@@ -13,7 +13,7 @@ from broker.acme.ca_hostname import certificate_has_name
 from broker.authority import rollover_keys
 from broker.authority.issue import get_dns_name_shared_by_ca_nodes
 from broker.core.batch import Batch
-from broker.display.acme_address import format_address_record
+from broker.display.dns_records import format_address_record
 from broker.host.addresses import resolve_name
 from broker.settings import shared
 from broker.settings.advertised_addresses import filter_ip_literals, split_host_and_port

@@ -276,6 +276,9 @@ class ProblemCode(StrEnum):
     MEMBER_UNKNOWN = "member.unknown"
     """A host has a certificate from this CA, but the roster lacks the host or that certificate."""
 
+    NAME_WILDCARD_REJECTED = "name.wildcard_rejected"
+    """Some browsers reject a wildcard among the names."""
+
     NODE_BRIDGE_NETWORK = "node.bridge_network"
     """The container's addresses are unreachable from other hosts."""
     NODE_CLONED = "node.cloned"

@@ -21,6 +21,7 @@ from broker.cli.commands.certificates.trust_check import TrustCheckResult
 from broker.cli.commands.monitoring import dashboard
 from broker.cli.commands.node.config_share import SharingResult
 from broker.cli.commands.recovery.backup_schedule import ScheduleResult
+from broker.cli.node.service_dns import DNSNote
 from broker.units import UnixSeconds
 from broker.wire import (
     acme,
@@ -69,7 +70,7 @@ FINDING = msgspec.defstruct(
     "Finding",
     [
         ("check", str),
-        ("state", Literal["ok", "warn", "fail", "skip"]),
+        ("state", Literal["ok", "warn", "fail", "skip", "note"]),
         ("detail", str),
         ("hint", str),
     ],
@@ -241,7 +242,7 @@ ANSWERS: dict[str, Shape] = {
         (
             None,
             {"service": str, "not_after": UnixSeconds, "files": str, "served": str, "setup": str}
-            | {"advice": str, "settings": str, "changes": list[str]}
+            | {"advice": str, "settings": str, "changes": list[str], "dns": list[DNSNote]}
             | {"site_lines": str, "reason": str}
             | CHANGED,
         ),
@@ -252,6 +253,10 @@ ANSWERS: dict[str, Shape] = {
     "cert-show-service": (
         MESH_SERVICE,
         dict.fromkeys(("refusal", "add_command"), make_optional_field_type(str)) | SITES,
+    ),
+    "cert-dns": (
+        None,
+        {"names": list[dict[str, str]], "records": dict[str, list[str]], "unknown": list[str]},
     ),
     "cert-grant": (guests.GuestView, CHANGED),
     "cert-revoke-service": (None, {"service": str, "host": str} | CHANGED),

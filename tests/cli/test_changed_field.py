@@ -13,6 +13,7 @@ COMMANDS = [
 READING_VERBS = {
     *("list", "show", "status", "check", "inspect", "verify", "validate", "export", "path", "log"),
     *("logs", "events", "needs-renewal", "schema", "reach", "peers", "ps", "version", "completion"),
+    "dns",
 }
 ACTIONS = {
     *("restart", "sync", "open", "demo", "doctor", "bugreport", "config init", "ledger migrate"),

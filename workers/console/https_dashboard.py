@@ -112,7 +112,9 @@ class HTTPSDashboard:
         """
         listen = self._settings.listen
         current = advertised_addresses.choose_advertised_addresses(
-            self._settings.node.addresses, (listen.enroll or listen.mesh,), detect_addresses()
+            self._settings.node.addresses,
+            (self._address, listen.enroll or listen.mesh),
+            detect_addresses(),
         )
         dns_names = names.get_values_for_type(x509.DNSName)
         certified = {*map(str, names.get_values_for_type(x509.IPAddress)), *dns_names}

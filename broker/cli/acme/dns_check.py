@@ -6,7 +6,8 @@ fails.
 
 from collections.abc import Iterator
 
-from broker.display.acme_address import DEFAULT_ACME_PORT, format_address_record
+from broker.display.acme_address import DEFAULT_ACME_PORT
+from broker.display.dns_records import format_address_record
 from broker.host.addresses import normalize_ip, resolve_name
 from broker.settings.advertised_addresses import filter_ip_literals
 from broker.wire.acme import ACMEEndpointsView

@@ -210,3 +210,15 @@ def _read_live_symlink_target(directory: Path) -> str:
 def _parse_version_number(path: Path) -> int:
     match = _VERSION.fullmatch(path.name)
     return int(match[1]) if match else -1
+
+
+def read_leaf_use(file: Path) -> str:
+    """Return whether a certificate is for a `server` or a `client`, or "" if it is unreadable."""
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    try:
+        leaf = x509.load_pem_x509_certificate(file.read_bytes())
+        usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    except (OSError, ValueError, x509.ExtensionNotFound):
+        return ""
+    return "server" if x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in usages else "client"

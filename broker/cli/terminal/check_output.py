@@ -12,7 +12,7 @@ from typing import Literal, Protocol
 from broker.cli.terminal.output import Screen
 from broker.display.formatting import format_count
 
-State = Literal["ok", "warn", "fail", "skip"]
+State = Literal["ok", "warn", "fail", "skip", "note"]
 
 
 class CheckOutcome(Protocol):

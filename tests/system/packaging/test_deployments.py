@@ -222,7 +222,9 @@ def list_views_that_report(site: Site, step: str, alerts_before: int) -> set[str
     status = [d for d in site.ask(*PRIMARY, "status").get("deployments", []) if d["problem"]]
     views = {
         "status": any(d["name"] == "nginx" and step in {"", d["step"]} for d in status),
-        "doctor": any("nginx" in f["detail"] and f["state"] != "ok" for f in findings),
+        "doctor": any(
+            "nginx" in f["detail"] and f["state"] not in {"ok", "note"} for f in findings
+        ),
         "dashboard": "Everything is fine" not in (page := site.fetch_dashboard())
         and "nginx" in page,
         "metrics": any('name="nginx"' in line and f'step="{step}' in line for line in failing),

@@ -21,6 +21,7 @@ from broker.display.formatting import (
     group_digits,
     short_serial,
 )
+from broker.policy import wildcards
 from workers.console.site.jinja_filters import make_qr_code_data_uri, plural, truncate_text
 from workers.shared.httpserver.routes import HTTPResponse
 
@@ -83,6 +84,7 @@ class TemplateRenderer:
         )
         environment.filters.update(FILTERS)
         environment.globals["vocabulary"] = vocabulary
+        environment.globals["wildcards"] = wildcards
         environment.globals["static"] = build_static_file_url
         return environment
 

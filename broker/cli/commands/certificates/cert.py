@@ -15,6 +15,7 @@ from broker.cli.commands.certificates.inventory import list_, revoke
 from broker.cli.commands.certificates.services import admin, site_rows
 from broker.cli.commands.certificates.services.add import add
 from broker.cli.commands.certificates.services.certs import remove, renew_service
+from broker.cli.commands.certificates.services.dns import dns
 from broker.cli.commands.certificates.services.edit import edit
 from broker.cli.context import CLIContext
 from broker.cli.node import certificates
@@ -43,7 +44,7 @@ EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
 
 
 @click.group(
-    cls=CommandGroup, commands=(add, edit, list_, remove, admin.grant, revoke, inspect_file)
+    cls=CommandGroup, commands=(add, edit, list_, remove, dns, admin.grant, revoke, inspect_file)
 )
 def cert() -> None:
     """Manage the certificates of this host and its services."""

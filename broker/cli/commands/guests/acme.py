@@ -12,8 +12,8 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.display import login_text
-from broker.display.acme_address import DEFAULT_ACME_PORT, get_ca_address, iter_dns_config_snippets
+from broker.display import dns_records, login_text
+from broker.display.acme_address import DEFAULT_ACME_PORT, get_ca_address
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import split_host_and_port
@@ -133,7 +133,7 @@ def show(ctx: CLIContext) -> None:
     if ctx.json:
         payload = to_json_value(endpoint) | {
             "directory": address.directory_url,
-            "records": dict(iter_dns_config_snippets(address)) if address.name else {},
+            "records": dns_records.build_snippets(address.records) if address.name else {},
         }
         ctx.screen.print_json_at_end("acme-show", payload)
     else:
@@ -141,10 +141,8 @@ def show(ctx: CLIContext) -> None:
         if address.name:
             ctx.screen.line()
             ctx.screen.line(f"{address.name} must resolve to every CA host. Add these DNS records:")
-            for server_type, lines in iter_dns_config_snippets(address):
-                ctx.screen.line()
-                ctx.screen.line(f"# {server_type}")
-                ctx.screen.print_multiline("\n".join(lines))
+            ctx.screen.line()
+            ctx.screen.print_multiline(dns_records.format_snippets(address.records))
     if not endpoint.port:
         ctx.screen.report(
             ProblemCode.ACME_DISABLED, f"to enable ACME: {ctx.format_command('acme enable')}"

@@ -37,6 +37,7 @@ from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError
+from broker.policy import wildcards
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
@@ -466,6 +467,7 @@ def names(
     changed = ctx.unless_done(
         lambda: api.call(ChangeGuestNames(label, add, remove, below=domains, share=share))
     )
+    ctx.screen.report_all(wildcards.list_problems(changed.guest.names if changed else ()))
     _print_guest(ctx, changed or api.call(GetGuest(label)), "guest-names", changed=bool(changed))
     if add and changed and not ctx.json:
         ctx.screen.print_note("the new names will be included in the next certificate")
@@ -505,6 +507,7 @@ def grant(
         view = ctx.unless_done(
             lambda: api.call(ChangeGuestNames(label, names, below=domains, share=share))
         )
+        ctx.screen.report_all(wildcards.list_problems(view.guest.names if view else ()))
         _print_guest(ctx, view or api.call(GetGuest(label)), "guest-grant", changed=bool(view))
         return
     if domains:
@@ -517,6 +520,7 @@ def grant(
     before = service_grants.find(api, label, host) if ctx.json else None
     view = api.call(request)
     changed = before is None or before.lifetime_s != view.guest.lifetime_s
+    ctx.screen.report_all(wildcards.list_problems(view.guest.names))
     _print_guest(ctx, view, "guest-grant", changed=changed)
     if not ctx.json:
         print_step_after_grant(ctx, get_service_name(label), host)

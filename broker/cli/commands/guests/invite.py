@@ -22,6 +22,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.display import acme_client_configs
 from broker.display.acme_address import get_ca_address
 from broker.errors import ConflictError
+from broker.policy import wildcards
 from broker.wire.acme import CreateGuestEABCredentials
 from broker.wire.problems import ProblemCode
 
@@ -89,6 +90,7 @@ def invite(
     if client is not None and paths:
         content = acme_client_configs.render_client_file(client, setup).encode()
         write_certificate_output_files(paths, [OutputFile("", content, is_secret=True)])
+    ctx.screen.report_all(wildcards.list_problems(invitation.names))
     finish = partial(add_or_suggest_probes, ctx, label, probes, invitation.names, "unverified")
     if ctx.json:
         payload = to_json_value(invitation) | {"directory": address.directory_url}

@@ -16,6 +16,7 @@ from broker.clock import wall_clock_s
 from broker.display.duration import format_age, format_due_in
 from broker.display.formatting import group_digits, short_id
 from broker.errors import ConflictError, NotFoundError
+from broker.policy import wildcards
 from broker.wire.approval import (
     SERVICE_METHOD,
     ApprovalListView,
@@ -170,6 +171,7 @@ def _approve_or_deny_join_request(
     view = api.call(
         DecideApproval(request.approval_id, approve, reason=reason, method=method, share=share)
     )
+    ctx.screen.report_all(wildcards.list_problems(view.approval.sans if approve else ()))
     if ctx.json:
         ctx.screen.print_json(
             f"approval-{verdict}",

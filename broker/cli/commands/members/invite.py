@@ -22,6 +22,7 @@ from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.display.invite_text import describe_invite
 from broker.errors import MeshError
 from broker.host.addresses import LOOPBACK, is_local_address
+from broker.policy import wildcards
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.console_api import INVITE_TTL_S_MAX, CreateInviteBody, InviteCreated
 from broker.wire.enrollment import (
@@ -130,6 +131,7 @@ def create(  # noqa: PLR0913 (one parameter per option)
                 to_json_value(_build_empty_invite_for_member(api, params)) | {"changed": False},
             )
         return
+    ctx.screen.report_all(wildcards.list_problems(created.sans))
     if ctx.json:
         ctx.screen.print_json("invite-create", to_json_value(created) | {"changed": True})
         return

@@ -21,6 +21,7 @@ from broker.display import theft_text
 from broker.display.duration import Duration, format_time_left
 from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.errors import MeshError
+from broker.policy import wildcards
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
 from broker.wire.api import APIRequest
@@ -367,6 +368,7 @@ def names(
     changed = view is not None
     view = view or api.call(GetMember(host))
     sans = view.member.sans
+    ctx.screen.report_all(wildcards.list_problems(sans))
     if ctx.json:
         answer = {"host": view.member.host, "names": list(sans), "dry_run": dry_run}
         ctx.screen.print_json("member-names", answer | {"changed": changed})

@@ -19,7 +19,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no, read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
-from broker.display.acme_address import format_address_record
+from broker.display.dns_records import format_address_record
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_date
 from broker.runtime.exit_codes import Exit
@@ -220,7 +220,8 @@ def grant(
         lifetime_s=lifetime.s if lifetime else 0,
         owner=owner,
     )
-    url = _build_address(ctx, _fetch_endpoints(ctx)).url
+    address = _build_address(ctx, _fetch_endpoints(ctx))
+    url = address.url
     has_access = any(entry.state == "active" for entry in own)
     is_new_file = bool(output) and not os.path.lexists(user_files.expand_user_path(output))
     if serial or (has_access and not is_new_file):
@@ -231,7 +232,7 @@ def grant(
     if ctx.json:
         ctx.screen.print_json("dashboard-grant", to_json_value(result))
     else:
-        _print_grant_result(ctx, person, result)
+        _print_grant_result(ctx, person, result, address)
 
 
 def _make_certificate(
@@ -260,7 +261,9 @@ def _make_certificate(
     )
 
 
-def _print_grant_result(ctx: CLIContext, person: str, result: GrantResult) -> None:
+def _print_grant_result(
+    ctx: CLIContext, person: str, result: GrantResult, address: DashboardAddress
+) -> None:
     newest = max(result.grants, key=lambda entry: entry.not_after)
     verb = "has" if result.changed else "already has"
     ctx.screen.line(
@@ -269,6 +272,9 @@ def _print_grant_result(ctx: CLIContext, person: str, result: GrantResult) -> No
     )
     rows = (("bookmark", result.url), ("file", result.file), ("password", result.password))
     ctx.screen.print_label_value_pairs([row for row in rows if row[1]])
+    if address.records and not address.repairs:
+        urls = " or ".join(address.node_urls.values())
+        ctx.screen.print_note(f"without a DNS record for the bookmark, use {urls}")
     if result.file:
         ctx.screen.line()
         ctx.screen.line(f"Import the file on {person}'s device, then restart the browser:")

@@ -6,10 +6,11 @@ from ipaddress import ip_address
 from typing import Any, NamedTuple, get_args
 
 import click
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates.services import certs, destination, output, presets
+from broker.cli.commands.certificates.services import certs, destination, dns, output, presets
 from broker.cli.commands.certificates.services import changes as service_changes
 from broker.cli.commands.certificates.services import container as service_container
 from broker.cli.commands.certificates.services import names as service_names
@@ -250,6 +251,7 @@ def apply(
     if ctx.json:
         payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
         payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
+        payload |= {"dns": to_builtins(dns.check_names(ctx, service))}
         changed = leaf != before or not is_same
         schema = "cert-edit" if request.is_edit else "cert-add"
         ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
@@ -257,6 +259,7 @@ def apply(
         output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
         for change in changes:
             ctx.screen.line(f"changed {change}")
+        dns.print_notes(ctx, service)
     if not request.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, names, leaf)
     return output.print_next_steps(ctx, service, config, report, request.preset, instructions)

@@ -19,6 +19,7 @@ from broker.display import vocabulary
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, NotFoundError
+from broker.policy import wildcards
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
 from broker.wire import guests as wire
@@ -193,6 +194,7 @@ def grant(  # noqa: PLR0913 (one parameter per option)
             f"{target} has a fixed lifetime, because the primary is too old for --follow-policy",
             hint="upgrade the primary, and repeat this command",
         )
+    ctx.screen.report_all(wildcards.list_problems(view.guest.names))
     if ctx.json:
         ctx.screen.print_json("cert-grant", to_json_value(view) | {"changed": view != before})
         return

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.node.certificates import LeafSummary, read_leaf_summary
+from broker.cli.node.certificates import LeafSummary, read_leaf_summary, read_leaf_use
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -86,14 +86,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
 
     def read_use(self) -> str:
         """Return whether the live certificate is for a `server` or a `client`, or "" if unknown."""
-        from cryptography import x509  # noqa: PLC0415 (slow import)
-
-        try:
-            leaf = x509.load_pem_x509_certificate((self.path / "live" / "cert.pem").read_bytes())
-            usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        except (OSError, ValueError, x509.ExtensionNotFound):
-            return ""
-        return "server" if x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in usages else "client"
+        return read_leaf_use(self.path / "live" / "cert.pem")
 
     def submit(self, config: ServiceCertificateConfig) -> ServiceCertificateConfig:
         """Save a configuration as a new request to the node, and return it with its ID."""

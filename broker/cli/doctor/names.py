@@ -1,0 +1,23 @@
+"""Note the names of this host's services that may not work in a browser."""
+
+from collections.abc import Iterator
+
+from broker.cli.doctor.context import DoctorContext
+from broker.cli.doctor.finding import Finding
+from broker.cli.node import service_dns
+from broker.host import service_files
+from broker.policy import wildcards
+
+NAME = "names"
+
+
+def check_service_names(node: DoctorContext) -> Iterator[Finding]:
+    if node.membership is None:
+        return
+    directory = service_files.find_directory(node.paths, node.membership.host)
+    servers = service_dns.read_servers(node.settings, directory)
+    for problem in wildcards.list_problems(name for one in servers for name in one.names):
+        detail, _, hint = problem.text.partition("; ")
+        yield Finding(NAME, "note", detail, hint)
+    for note in service_dns.find_notes(servers):
+        yield Finding(NAME, "note", note.detail, note.hint)
