@@ -80,6 +80,11 @@ def _is_certain(request: wire.EndAccess, access: Access) -> bool:
     return access.match == "owned" or access.name in _list_typed_names(request)
 
 
+def _disown(access: Access) -> Access:
+    """A name in `also` stands for itself, not for everything that a person of that name owns."""
+    return replace(access, match="similar") if access.match == "owned" else access
+
+
 def _plan(
     status: StatusState, batch: Batch, caller: Caller, request: wire.EndAccess
 ) -> wire.EndAccessAnswer:
@@ -87,7 +92,7 @@ def _plan(
     own = [*view.access, *_list_sign_ins(view, request)]
     matches = list(own)
     for name in filter(None, request.also):
-        matches += list_access(status.roster, batch, caller, ListAccess(name)).access
+        matches += map(_disown, list_access(status.roster, batch, caller, ListAccess(name)).access)
     matches = revocation_report.merge_access(matches)
     if len(matches) > wire.ENTRIES_MAX:
         raise ConflictError(
@@ -124,8 +129,7 @@ def _list_unmatched(
     request: wire.EndAccess, own: list[Access], personal: tuple[Access, ...]
 ) -> tuple[str, ...]:
     """A match for a name in `also` does not hide that the person's own name was mistyped."""
-    owners = {one.person for one in personal if one.match == "owned"}
-    names = sorted(set(request.also) - _names(personal) - owners)
+    names = sorted(set(request.also) - _names(personal))
     if _names(own) <= set(request.keep):
         names.insert(0, request.person)
     return tuple(dict.fromkeys(names))

@@ -14,6 +14,7 @@ from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.display import revocation_report
 from broker.display.duration import Duration
 from broker.display.formatting import format_date
 from broker.runtime.exit_codes import Exit
@@ -94,12 +95,8 @@ def revoke(
 
 
 def warn_of_unmatched_block(ctx: CLIContext, label: str) -> None:
-    ctx.screen.warn(
-        ProblemCode.LOGIN_BLOCK_UNMATCHED,
-        f"no known account has used {label}, so the person may still have access under "
-        f"another name; look for it: {ctx.format_command('login list')}",
-        label,
-    )
+    problem = revocation_report.describe_unmatched_block(label, ctx.format_command)
+    ctx.screen.warn(problem.code, problem.text, problem.subject)
 
 
 def _format_question(plan: wire.SSHRevocationAnswer, label: str, *, host: bool) -> str:
@@ -130,20 +127,8 @@ def get_exit_status(answer: wire.SSHRevocationAnswer) -> int:
 
 
 def report_omissions(ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str) -> None:
-    if not answer.covers_keys:
-        keys = ", ".join(answer.fingerprints)
-        ctx.screen.report(
-            ProblemCode.SSH_KEYS_NOT_REVOKED,
-            f"the revocation list lacks {keys}: {answer.obstacle or 'it is full'}",
-            label,
-        )
-    elif label and not answer.covers_label:
-        why = answer.obstacle or "the list of labels is full"
-        ctx.screen.report(
-            ProblemCode.SSH_LABEL_NOT_REVOKED,
-            f"only the keys that the CA has a record of are revoked: {why}",
-            label,
-        )
+    if problem := revocation_report.describe_ssh_omission(answer, label):
+        ctx.screen.report_all([problem])
 
 
 def _print_revocation(

@@ -1,0 +1,94 @@
+"""The broker ends what a person owns, within the caller's rights, and reports on it."""
+
+import pytest
+
+from broker.cli.api.client import APIClient
+from broker.errors import NotFoundError
+from broker.node import gaps
+from broker.wire.access import AccessKind, OwnerChange, SetOwner
+from broker.wire.end_access import EndAccess, EndAccessAnswer
+from broker.wire.enforcement import GetRevocationReport, RevocationReport
+from broker.wire.ids import Service
+from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
+from tests.support.revocation.clients import issue
+
+pytestmark = pytest.mark.long
+
+
+def end(broker, person, **options):
+    request = EndAccess(person, operator="ann", **options)
+    return broker.ask(Service.CONSOLE, request, EndAccessAnswer)
+
+
+def list_remaining(broker, name):
+    report = broker.ask(Service.CONSOLE, GetRevocationReport(name), RevocationReport)
+    return {one.key for one in report.enforcement.other_access}
+
+
+def set_owner(broker, name, person):
+    broker.ask(Service.CONSOLE, SetOwner(None, name, person, "ann"), OwnerChange)
+
+
+def test_session_cannot_end_ssh_keys_or_tokens(real_broker, certmesh):
+    issue(real_broker, "anna")
+    sign_user(real_broker, "anna", make_ssh_public_key())
+    certmesh("token", "create", "anna")
+    beyond = {"ssh-user:anna", "token:anna"}
+    answer = end(real_broker, "anna", by_token_or_session=True, confirmed=("device:anna", *beyond))
+    assert [one.kind for one in answer.ended] == [AccessKind.DEVICE]
+    assert {one.key for one in answer.forbidden} == list_remaining(real_broker, "anna") == beyond
+
+
+def test_only_confirmed_matches_end(real_broker):
+    for label in ("anna", "phone-anna", "bob"):
+        issue(real_broker, label)
+    answer = end(real_broker, "anna", confirmed=("device:phone-anna", "device:bob"))
+    assert [one.name for one in answer.ended] == ["phone-anna"]
+
+
+def test_also_does_not_end_what_a_namesake_owns(real_broker):
+    for label in ("anna", "max", "ipad"):
+        issue(real_broker, label)
+    set_owner(real_broker, "ipad", "max")
+    assert [one.name for one in end(real_broker, "anna", also=("max",)).ended] == ["anna", "max"]
+
+
+def test_mistyped_keep_ends_nothing(real_broker):
+    issue(real_broker, "anna")
+    with pytest.raises(NotFoundError):
+        end(real_broker, "anna", keep=("anan",))
+    assert list_remaining(real_broker, "anna") == {"device:anna"}
+
+
+def test_owned_device_ends_with_a_short_report(real_broker, certmesh):
+    for label, person in (("ipad", "anna"), ("phone-bob", "bob")):
+        issue(real_broker, label)
+        set_owner(real_broker, label, person)
+    done = certmesh("login", "revoke", "anna", "--yes")
+    assert (done.status, "ipad" in done.out, "bob" in done.out + done.err) == (0, True, False)
+    assert len((done.out + done.err).splitlines()) == 2
+    assert list_remaining(real_broker, "bob") == {"device:phone-bob"}
+
+
+def test_key_of_another_owner_is_not_revoked_as_unrecorded(real_broker, monkeypatch):
+    sign_user(real_broker, "anna", make_ssh_public_key())
+    set_owner(real_broker, "anna", "bob")
+    monkeypatch.setattr(gaps, "find_open", lambda _: gaps.OpenGaps(unmerged=("birch",)))
+    end(real_broker, "anna", confirmed=())
+    assert list_remaining(real_broker, "bob") == {"ssh-user:anna"}
+
+
+def test_older_primary_yields_the_same_report(real_broker, certmesh, monkeypatch):
+    for label in ("anna", "phone-anna"):
+        issue(real_broker, label)
+    revoke = ("device", "revoke", "anna", "--yes", "--json")
+    expected, call = certmesh(*revoke).body["enforcement"], APIClient.call
+
+    def lack_route(api, request, **options):
+        if isinstance(request, GetRevocationReport):
+            raise NotFoundError("no such route")
+        return call(api, request, **options)
+
+    monkeypatch.setattr(APIClient, "call", lack_route)
+    assert expected["other_access"]
+    assert certmesh(*revoke).body["enforcement"] == expected
