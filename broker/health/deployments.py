@@ -341,10 +341,9 @@ def _suggest_service_remedy(
     if state == "expired":
         return f"{renewal}, on {host}"
     if is_new and report.step == "probe":
-        # Not a command to paste, because `cert add` without its options would change the service.
         return (
-            f"configure and reload the server on {host}; to see its settings again, repeat your "
-            f"`cert add {label}` command with the same options"
+            f"configure and reload the server on {host}; to try again and see what it lacks: "
+            f"certmesh cert edit {label}, on {host}"
         )
     if report.fails_crl_test:
         return _suggest_crl_remedy(host, report)
@@ -356,19 +355,20 @@ def _suggest_service_remedy(
     if deployments.is_service_down(report):
         return (
             f"start it on {host}, or look in its log if it is running; if its port has changed, "
-            "repeat your `cert add` command with the new --probe"
+            f"run certmesh cert edit {label} --probe PORT, on {host}"
         )
     return f"certmesh cert list, on {host}"
 
 
 def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport) -> str:
+    edit = f"certmesh cert edit {shlex.quote(report.label)}"
     if not report.probes:
-        return f"on {host}, repeat your `cert add` command with --probe or --reset-crl-test"
+        return f"on {host}, run {edit} --probe PORT, or {edit} --reset-crl-test PORT"
     return (
         f"look in the server's log on {host}, make it verify clients with ca.pem and "
-        f"{report.place}/crl.pem, and reload it; if revocations do not reload it, repeat your "
-        "`cert add` command with --crl-reload; if you turned the check off on purpose, repeat "
-        "it once with --reset-crl-test NAME:PORT; if it uses OCSP, check that its responder "
+        f"{report.place}/crl.pem, and reload it; if revocations do not reload it, run "
+        f"{edit} --crl-reload; if you turned the check off on purpose, run "
+        f"{edit} --reset-crl-test NAME:PORT; if it uses OCSP, check that its responder "
         "can reach the primary"
     )
 

@@ -1,5 +1,6 @@
 """Say where a service's systemd units will not do what `cert add --reload` suggests."""
 
+import shlex
 from collections.abc import Iterator
 
 from broker.deploy import units
@@ -21,9 +22,9 @@ def find(config: ServiceCertificateConfig) -> Iterator[tuple[ProblemCode, str]]:
             yield ProblemCode.SERVICE_WAITING, f"{warning}; check its name, or start it"
         is_chosen = config.restart or config.crl_reload is not None
         if unit.load_state == "loaded" and unit.can_reload == "no" and not is_chosen:
+            options = " ".join(f"--restart {shlex.quote(u)}" for u in config.destination.units)
             warning = (
-                f"{unit.id} cannot reload, so every revocation in the mesh restarts it; repeat "
-                f"cert add {config.label} with --restart instead of --reload, and add --crl-reload "
-                "only if it checks client certificates"
+                f"{unit.id} cannot reload, so every revocation in the mesh restarts it; unless "
+                f"it checks client certificates, run: certmesh cert edit {config.label} {options}"
             )
             yield ProblemCode.SERVICE_RESTARTS, warning

@@ -240,7 +240,7 @@ def test_member_counts_its_own_ssh_host_certificate(mesh: InProcessMesh) -> None
 
 def test_hint_leads_to_the_settings_until_a_service_has_been_served(mesh: InProcessMesh) -> None:
     deployed = issue(mesh)
-    for command in ("cert add wiki", "cert renew wiki"):
+    for command in ("cert edit wiki", "cert renew wiki"):
         report(mesh, fail(deployed, "probe"))
         for host in ("atlas", "nas"):
             [warning] = list_warnings(mesh[host])
@@ -374,7 +374,7 @@ def test_new_site_behind_another_sites_port_has_time_to_be_configured(mesh: InPr
     advance_clock_and_check_alerts(mesh, ROUTINE_S * 1000)
     report(mesh, replace(fail(issue(mesh), "probe"), serial="", not_after=None))
     assert list_notifications(mesh["atlas"]) == []
-    assert "cert add wiki" in list_warnings(mesh["atlas"])[0]
+    assert "cert edit wiki" in list_warnings(mesh["atlas"])[0]
     advance_clock_and_check_alerts(mesh, ROUTINE_S * 1000)
     assert list_notified_events(mesh["atlas"]) == [("served.mismatch", "nas")]
 

@@ -1,6 +1,7 @@
 """`cert edit` changes only what it is given, and never lets the node decide what root does."""
 
 import shlex
+import tomllib
 from contextlib import nullcontext
 from unittest.mock import Mock
 
@@ -8,10 +9,11 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates.services import add, destination, edit
+from broker.cli.commands.certificates.services import add, container, destination, edit
 from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.service import hook_problems, polkit, root_helper
 from broker.deploy.messages import Destination
+from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
@@ -135,3 +137,30 @@ def test_shown_line_changes_nothing(certmesh):
     line = certmesh("--json", "cert", "show", "wiki").body["add_command"]
     assert line in certmesh("cert", "show", "wiki").out
     assert certmesh("--json", *shlex.split(line)[1:]).body["changed"] is False
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_protected_site_ends_with_its_last_service(wiki, certmesh, home, is_shared):
+    own, other = f"tcp://{WIKI}:1", f"tcp://{DOCS}:1"
+    if is_shared:
+        certmesh("cert", "add", "web", "--name", WIKI)
+        web = replace(wiki, label="web")
+        web.save(replace(web.read_config(), probes=("tcp://127.0.0.1:1",)))
+    file = home / "certmesh.toml"
+    file.write_text(f'[listen]\ncheck = "127.0.0.1:2"\n[check]\nsites = ["{own}", "{other}"]\n')
+    assert certmesh("cert", "remove", "wiki", "--yes").status == Exit.OK
+    saved = tomllib.loads(file.read_text())
+    assert saved["check"]["sites"] == ([own, other] if is_shared else [other])
+    assert saved["listen"]["check"]
+
+
+def test_new_directory_keeps_the_container_and_its_command(plan, certmesh, home, monkeypatch):
+    recorded = Destination(
+        str(home / "a"), "1000", command=("hup",), container="ha", engine="/x/docker"
+    )
+    monkeypatch.setattr(root_helper, "find", lambda _: Mock(read_description=lambda _: recorded))
+    monkeypatch.setattr(container, "fill_in", fill_in := Mock(side_effect=NotFoundError("gone")))
+    certmesh(*EDIT, "--to", str(home / "b"))
+    options = next(each for each in fill_in.call_args.args if isinstance(each, dict))
+    kept = [options[name] for name in ("container", "command", "owner", "place")]
+    assert (kept, plan.called) == (["docker:ha", ("hup",), "1000", str(home / "b")], False)

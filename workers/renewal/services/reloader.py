@@ -89,8 +89,8 @@ class Reloader:
             self._loaded.update(is_missing=False)
             return ""
         return (
-            f"found no container {config.container} to reload; if it was renamed, repeat your "
-            "`cert add` with the new --container"
+            f"found no container {config.container} to reload; if it was renamed, run: "
+            f"sudo certmesh cert edit {config.label} --container NAME"
         )
 
     def prepare_rollback(self) -> None:

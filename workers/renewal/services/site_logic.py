@@ -198,21 +198,21 @@ def reset(sites: Iterable[Site], chosen: Collection[str]) -> list[Site]:
     return [Site(site.name, site.port) if site.is_among(chosen) else site for site in sites]
 
 
-def describe_faults(sites: Sequence[Site]) -> str:
+def describe_faults(service: str, sites: Sequence[Site]) -> str:
     """Describe the first failed site, and say what to do about those that cannot be tested."""
     failed = [f"{s.label} at {s.address} {FAILURES[s.result]}" for s in sites if s.is_probed]
     texts = failed[:1]
     if gone := [site.label for site in sites if not site.is_probed]:
         options = " ".join(f"--reset-crl-test {label}" for label in gone)
         texts.append(
-            f"{gone[0]} must refuse revoked clients, but can no longer be tested; repeat your "
-            f"`cert add` with that name and --probe, or, to stop testing it, once with {options}"
+            f"{gone[0]} must refuse revoked clients, but can no longer be tested; restore its "
+            f"name and probe, or stop testing it: certmesh cert edit {service} {options}"
         )
     return "; ".join(texts)
 
 
-def describe_silence(site: Site) -> str:
+def describe_silence(service: str, site: Site) -> str:
     return (
         f"{site.label} must refuse revoked clients, but does not answer at {site.address}; "
-        f"if the site is gone, repeat your `cert add` once with --reset-crl-test {site.label}"
+        f"if the site is gone, run: certmesh cert edit {service} --reset-crl-test {site.label}"
     )

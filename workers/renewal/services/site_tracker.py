@@ -52,13 +52,17 @@ class SiteTracker:
     @property
     def fault(self) -> str:
         faulty = [site for site in self._scheduler.sites if site.has_fault]
-        return site_logic.describe_faults(faulty)
+        return site_logic.describe_faults(self._config.label, faulty)
 
     @property
     def silence(self) -> str:
         """Describes a required site that does not answer although the service's probes pass."""
         silent = [site for site in self._scheduler.sites if site.is_silent and site.is_probed]
-        return site_logic.describe_silence(silent[0]) if silent and self._is_served else ""
+        return (
+            site_logic.describe_silence(self._config.label, silent[0])
+            if silent and self._is_served
+            else ""
+        )
 
     def begin_cert_add(self) -> None:
         self._scheduler.store(site_logic.reset(self._scheduler.sites, self._config.reset_crl_test))

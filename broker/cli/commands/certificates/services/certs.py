@@ -364,9 +364,10 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
     --reload, --container, --pkcs12 or a command for the root helper. First remove them from the
     service's configuration: they stay if the service still seems to use them.
 
-    A service with the same name on another host is never affected.
+    Its sites from `trust check` are no longer tested. A service with the same name on another host
+    is never affected.
     """
-    from broker.cli.commands.certificates.services import destination  # noqa: PLC0415 (`cert list` is faster without)
+    from broker.cli.commands.certificates.services import destination, protected_sites  # noqa: PLC0415 (`cert list` is faster without)
 
     service = ServiceFiles.open(ctx, ctx.create_api_client(), label)
     if not is_dns_name(label):
@@ -375,29 +376,27 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
         )
     config = None if service.read_status().is_withdrawn else service.read_config()
     existed = service.config_file.exists()
-    deletes = (
-        config is not None and not keep_files and destination.has_own_files(config.destination)
-    )
-    if config and deletes and (use := _find_use(service, config)):
-        deletes, keep_files = False, True
-        ctx.screen.warn(
-            ProblemCode.SERVICE_FILES_ABANDONED,
-            f"the copies in {config.place} will stay, because {use}; delete them once the service "
-            "no longer needs them",
-            label,
-        )
-    also = (
-        f", and its files in {config.place}, without which it may not start"
-        if config and deletes
-        else ""
-    )
+    also = ""
+    if config and not keep_files and destination.has_own_files(config.destination):
+        if use := _find_use(service, config):
+            keep_files = True
+            ctx.screen.warn(
+                ProblemCode.SERVICE_FILES_ABANDONED,
+                f"the copies in {config.place} will stay, because {use}; delete them once the "
+                "service no longer needs them",
+                label,
+            )
+        else:
+            also = f", and its files in {config.place}, without which it may not start"
     if existed or revoke:
         action = "Revoke the certificates and delete" if revoke else "Delete"
         ctx.confirm(f"{action} the key of {label} on this host{also}?")
     # If the CA cannot be reached, nothing is deleted.
     revoked = revoke and service.release(ctx)
     was_issued = service.read_leaf() is not None
+    sites = protected_sites.list_own(ctx, service)
     emptied = service.delete(ctx, keep_files=keep_files or not existed)
+    protected_sites.end(ctx, sites)
     if ctx.json:
         ctx.screen.print_json(
             "cert-remove",
@@ -408,21 +407,39 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
                 "revoked": revoked,
             },
         )
-        return Exit.OK
+    else:
+        _print_revocation(ctx, service, existed=existed, revoke=revoke, revoked=revoked)
+        if existed:
+            _print_removal(ctx, label, config, emptied, stays_valid=was_issued and not revoke)
+    return Exit.OK
+
+
+def _print_revocation(
+    ctx: CLIContext, service: ServiceFiles, *, existed: bool, revoke: bool, revoked: bool
+) -> None:
+    label = service.label
     if revoked:
         ctx.screen.line(f"revoked the service {label} on {service.host}")
     elif not existed:
         ctx.screen.print_note(f"this host has no certificate for {label}; nothing was changed")
     elif revoke:
         ctx.screen.print_note(f"the CA has no grant of {label} to this host, so it revoked nothing")
-    if existed:
-        ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
-        if emptied:
-            ctx.screen.line(f"deleted its files in {emptied}")
-            ctx.screen.print_note("if the server's settings still name them, it will not restart")
-        elif config is not None and config.place:
-            ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
-        if was_issued and not revoke:
-            command = ctx.format_command(f"cert remove {label} --revoke")
-            ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
-    return Exit.OK
+
+
+def _print_removal(
+    ctx: CLIContext,
+    label: str,
+    config: ServiceCertificateConfig | None,
+    emptied: str,
+    *,
+    stays_valid: bool,
+) -> None:
+    ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
+    if emptied:
+        ctx.screen.line(f"deleted its files in {emptied}")
+        ctx.screen.print_note("if the server's settings still name them, it will not restart")
+    elif config is not None and config.place:
+        ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
+    if stays_valid:
+        command = ctx.format_command(f"cert remove {label} --revoke")
+        ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
