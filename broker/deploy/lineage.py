@@ -25,7 +25,7 @@ def build_files(destination: Destination, files: Mapping[str, bytes]) -> dict[st
     if not ({"key.pem", "fullchain.pem"} <= files.keys() and _should_write(destination)):
         return {}
     return {
-        MARKER: f"certmesh renews {CERT} and {KEY} while this file exists.\n".encode(),
+        MARKER: f"{CERT} and {KEY} are renewed while this file exists.\n".encode(),
         CERT: files["fullchain.pem"].partition(_PEM_END)[0] + _PEM_END,
         KEY: files["key.pem"],
     }
