@@ -481,6 +481,8 @@ def _build_command_output_struct(
         fields["enforcement"] = make_optional_field_type(
             _convert_to_json_output_struct(EnforcementReport)
         )
+        if name != "member-reach":
+            fields["dry_run"] = make_optional_field_type(bool)
     fields |= _get_json_output_fields(view) if view is not None else {}
     fields |= {key: _convert_to_json_output_type(kind) for key, kind in extra_fields.items()}
     return _define_struct_from_fields(name, fields)

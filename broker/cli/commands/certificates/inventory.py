@@ -10,7 +10,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.certificates.services import admin
 from broker.cli.commands.certificates.services.certs import print_service_certificates
 from broker.cli.commands.guests import output
@@ -22,7 +22,7 @@ from broker.cli.terminal import pki_input
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
 from broker.display import theft_text, vocabulary
-from broker.display.duration import format_due_in
+from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_rfc3339
 from broker.errors import MeshError, StorageError
 from broker.runtime.exit_codes import Exit
@@ -148,9 +148,18 @@ def _print_certificates(
 @click.argument("target", metavar="SERIAL|FILE|SERVICE@HOST")
 @output.reason_option
 @output.compromised_option
-@click.option("--dry-run", is_flag=True, help="Show what would be revoked.")
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_run: bool) -> int:
+def revoke(
+    ctx: CLIContext,
+    *,
+    target: str,
+    reason: str,
+    compromised: bool,
+    dry_run: bool,
+    wait: Duration | None,
+) -> int:
     """Revoke one certificate, or a service.
 
     The CA needs no record of a certificate, so this also works after a restore. A service or device
@@ -164,7 +173,7 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
         service, _, host = target.lower().partition("@")
         if is_dns_name(service) and is_dns_name(host):
             return admin.revoke(
-                ctx, target.lower(), reason, compromised=compromised, dry_run=dry_run
+                ctx, target.lower(), reason, compromised=compromised, dry_run=dry_run, wait=wait
             )
         _reject_bare_service(ctx, target)
         hint = "give a certificate's file or serial; to revoke a device by name: "
@@ -174,25 +183,39 @@ def revoke(ctx: CLIContext, *, target: str, reason: str, compromised: bool, dry_
     api = ctx.create_api_client()
     request = inventory.RevokeCertificate(serial, reason, compromised=compromised, certificate=der)
     result = ctx.unless_done(lambda: api.call(replace(request, dry_run=True)))
-    if result is not None and not dry_run:
+    if dry_run:
+        return _print_plan(ctx, serial, result)
+    if result is not None:
         ctx.confirm(f"Revoke {_describe_revocation(result)}?", "nothing was revoked")
         result = api.call(request)
-    if result is not None and not ctx.json:
-        ctx.screen.line(
-            f"{'would revoke' if dry_run else 'revoked'} {_describe_revocation(result)}"
-        )
-        if not dry_run:
+        if not ctx.json:
+            ctx.screen.line(f"revoked {_describe_revocation(result)}")
             _print_revocation_follow_up_notes(ctx, result, compromised=compromised)
-    is_stolen = not dry_run and (compromised or is_theft(reason))
-    for holder in result.key_holders if result is not None else ():
-        text = theft_text.describe_custody(holder, "stolen" if is_stolen else "held")
-        ctx.screen.report(ProblemCode.CA_KEY_EXPOSED, text, holder)
-    details = {} if dry_run else _report_enforcement(ctx, serial, result, has_file=bool(der))
+        _report_key_holders(ctx, result, is_stolen=compromised or is_theft(reason))
+    details, status = _report_enforcement(ctx, serial, result, wait, has_file=bool(der))
     if ctx.json:
         details |= to_json_value(result) if result is not None else {}
-        changed = result is not None and not dry_run
+        changed = result is not None
         ctx.screen.print_json("cert-revoke", {"serial": serial, "changed": changed} | details)
-    return Exit.OK
+    return status
+
+
+def _print_plan(ctx: CLIContext, serial: str, plan: inventory.CertificateRevocation | None) -> int:
+    subject, payload = f"certificate {serial}", {"serial": serial}
+    if plan is not None:
+        subject = _describe_revocation(plan)
+        payload |= to_json_value(plan)
+        _report_key_holders(ctx, plan, is_stolen=False)
+    text = revoking.describe_plan(subject, is_done=plan is None)
+    return revoking.finish_dry_run(ctx, text, "cert-revoke", payload)
+
+
+def _report_key_holders(
+    ctx: CLIContext, result: inventory.CertificateRevocation, *, is_stolen: bool
+) -> None:
+    for holder in result.key_holders:
+        text = theft_text.describe_custody(holder, "stolen" if is_stolen else "held")
+        ctx.screen.report(ProblemCode.CA_KEY_EXPOSED, text, holder)
 
 
 def _reject_bare_service(ctx: CLIContext, target: str) -> None:
@@ -205,8 +228,14 @@ def _reject_bare_service(ctx: CLIContext, target: str) -> None:
 
 
 def _report_enforcement(
-    ctx: CLIContext, serial: str, result: inventory.CertificateRevocation | None, *, has_file: bool
-) -> dict[str, Any]:
+    ctx: CLIContext,
+    serial: str,
+    result: inventory.CertificateRevocation | None,
+    wait: Duration | None,
+    *,
+    has_file: bool,
+) -> tuple[dict[str, Any], int]:
+    """Return the JSON field and the exit status."""
     entries = [result.certificate, *result.same_key] if result else []
     if result is None:  # it was revoked before
         with suppress(MeshError):
@@ -225,8 +254,9 @@ def _report_enforcement(
             "is now refused; the serialNumber in a certificate's subject is a different value",
             serial,
         )
-    report = enforcement.Report(ctx, has_match=not is_unmatched)
-    return report.finish(verifiers, entries[0].holder if entries else "")
+    report = enforcement.Report(ctx, revoking.get_wait_ms(wait), has_match=not is_unmatched)
+    details = report.finish(verifiers, entries[0].holder if entries else "")
+    return details, revoking.get_exit_status(details, verifiers, wait)
 
 
 def _read_serial_or_certificate_file(target: str) -> tuple[str, bytes]:

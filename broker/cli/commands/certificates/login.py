@@ -7,7 +7,7 @@ from urllib.parse import quote
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.certificates import login_revoke, ssh_revoke
 from broker.cli.commands.guests import acme, output
 from broker.cli.context import CLIContext
@@ -267,9 +267,12 @@ def _format_access(roles: tuple[str, ...], view: wire.PeopleView) -> str:
 @click.argument("person")
 @click.option("--force", is_flag=True, help="Block PERSON even if the CA has no record of them.")
 @ssh_revoke.REASON_OPTION
+@revoking.DRY_RUN_OPTION
 @ssh_revoke.WAIT_OPTION
 @pass_session
-def block(ctx: CLIContext, *, person: str, force: bool, reason: str, wait: Duration) -> int:
+def block(
+    ctx: CLIContext, *, person: str, force: bool, reason: str, dry_run: bool, wait: Duration
+) -> int:
     """Revoke a person's certificates and refuse further sign-ins.
 
     PERSON is a label from `login list`, an email address or a user name. Every account that has
@@ -278,7 +281,10 @@ def block(ctx: CLIContext, *, person: str, force: bool, reason: str, wait: Durat
     """
     api, request = ctx.create_api_client(), wire.BlockPerson(person, reason, force)
     check = replace(request, dry_run=True)
-    if (plan := api.call(check)).changed:
+    plan = api.call(check)
+    if dry_run:
+        return _print_block_plan(ctx, plan)
+    if plan.changed:
         ctx.confirm(f"Block {_list_labels(plan)} and revoke their certificates?")
     answer = api.call(request)
     answer = replace(answer, hosts=ssh_revoke.wait_for_hosts(lambda: api.call(check).hosts, wait))
@@ -309,6 +315,17 @@ def block(ctx: CLIContext, *, person: str, force: bool, reason: str, wait: Durat
     if ctx.json:
         ctx.screen.print_json("login-block", to_json_value(answer) | payload)
     return ssh_revoke.get_exit_status(answer.hosts)
+
+
+def _print_block_plan(ctx: CLIContext, plan: wire.PersonBlockAnswer) -> int:
+    text = (
+        f"would block {_list_labels(plan)} and revoke {format_count(plan.revoked, 'certificate')}"
+    )
+    if not plan.changed:
+        text = f"{plan.label} is already blocked"
+    if plan.accounts == ():
+        ssh_revoke.warn_of_unmatched_block(ctx, plan.label)
+    return revoking.finish_dry_run(ctx, text, "login-block", to_json_value(plan))
 
 
 def _list_labels(answer: wire.PersonBlockAnswer) -> str:

@@ -8,9 +8,9 @@ import click
 from msgspec.structs import replace
 
 from broker.certfiles import ssh
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.context import CLIContext
-from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
+from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import inputs
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
@@ -24,9 +24,7 @@ from broker.wire.login import BlockPerson
 from broker.wire.problems import ProblemCode
 
 REASON_OPTION = click.option("--reason", default="", help="Reason to record in the audit log.")
-WAIT_OPTION = click.option(
-    "--wait", type=DURATION, default="15s", help="Wait for the hosts (default: 15s)."
-)
+WAIT_OPTION = revoking.DEFAULT_WAIT_OPTION
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -37,10 +35,19 @@ WAIT_OPTION = click.option(
 @click.option("--host", is_flag=True, help="The key is a host key, which clients must refuse.")
 @click.option("--force", is_flag=True, help="Revoke LABEL even if the CA has no record of it.")
 @REASON_OPTION
+@revoking.DRY_RUN_OPTION
 @WAIT_OPTION
 @pass_session
 def revoke(
-    ctx: CLIContext, *, label: str, key: str, host: bool, force: bool, reason: str, wait: Duration
+    ctx: CLIContext,
+    *,
+    label: str,
+    key: str,
+    host: bool,
+    force: bool,
+    reason: str,
+    dry_run: bool,
+    wait: Duration,
 ) -> int:
     """Permanently revoke all certificates and keys of a user, or one key.
 
@@ -53,11 +60,7 @@ def revoke(
         raise click.UsageError(
             f"--host needs --key; to revoke a host: certmesh host revoke {label}"
         )
-    key_hash = None
-    if re.fullmatch(r"SHA256:[A-Za-z0-9+/]{43}", key):
-        key_hash = base64.b64decode(key.removeprefix("SHA256:") + "=").hex()
-    elif key:
-        key_hash = ssh.hash_key_for_revocation(inputs.read_key_file(key), key)
+    key_hash = _read_key_hash(key) if key else None
     api = ctx.create_api_client()
 
     def send(*, dry_run: bool) -> wire.SSHRevocationAnswer:
@@ -71,6 +74,13 @@ def revoke(
         or bool(plan.fingerprints)
         or api.call(BlockPerson(label, force=True, dry_run=True)).accounts != ()
     )
+    if dry_run:
+        if not has_match:
+            warn_of_unmatched_block(ctx, plan.blocked)
+        report_omissions(ctx, plan, label)
+        return revoking.finish_dry_run(
+            ctx, _describe_plan(plan, label), "ssh-revoke", to_json_value(plan)
+        )
     if not plan.already:
         ctx.confirm(_format_question(plan, label, host=host), "nothing was revoked")
     # Repeating a label's revocation extends it to certificates that the CA may have lost since.
@@ -94,9 +104,22 @@ def revoke(
     return get_exit_status(answer)
 
 
+def _read_key_hash(key: str) -> str:
+    if re.fullmatch(r"SHA256:[A-Za-z0-9+/]{43}", key):
+        return base64.b64decode(key.removeprefix("SHA256:") + "=").hex()
+    return ssh.hash_key_for_revocation(inputs.read_key_file(key), key)
+
+
 def warn_of_unmatched_block(ctx: CLIContext, label: str) -> None:
     problem = revocation_report.describe_unmatched_block(label, ctx.format_command)
     ctx.screen.warn(problem.code, problem.text, problem.subject)
+
+
+def _describe_plan(plan: wire.SSHRevocationAnswer, label: str) -> str:
+    parts = [f"the certificates of {label}"] if label else []
+    if plan.blocked:
+        parts.append(f"the sign-in of {plan.blocked}")
+    return revoking.describe_plan(", ".join((*parts, *plan.fingerprints)), is_done=plan.already)
 
 
 def _format_question(plan: wire.SSHRevocationAnswer, label: str, *, host: bool) -> str:
@@ -168,8 +191,8 @@ def get_reach(answer: wire.SSHRevocationAnswer) -> Reach:
     is_flag=True,
     help="Also revoke the user CA in use. No certificate can log in until the CA is replaced.",
 )
-@click.option("--dry-run", is_flag=True, help="Show who would lose access.")
 @REASON_OPTION
+@revoking.DRY_RUN_OPTION
 @WAIT_OPTION
 @pass_session
 def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wait: Duration) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 import click
 
 from broker.cli.api.client import APIClient
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.members import replacement
 from broker.cli.context import CLIContext
 from broker.cli.node.options import warn_about_bridge_network
@@ -20,7 +20,7 @@ from broker.display import theft_text
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.display.invite_text import describe_invite
-from broker.errors import MeshError
+from broker.errors import ConflictError, MeshError, NotFoundError
 from broker.host.addresses import LOOPBACK, is_local_address
 from broker.policy import wildcards
 from broker.settings.advertised_addresses import split_host_and_port
@@ -237,14 +237,20 @@ def list_(ctx: CLIContext) -> None:
 @click.option(
     "--members", is_flag=True, help="Also revoke the hosts that a reusable invite enrolled."
 )
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, invite_id: str, members: bool) -> None:
+def revoke(
+    ctx: CLIContext, *, invite_id: str, members: bool, dry_run: bool, wait: Duration | None
+) -> int:
     """Revoke a reusable or unused invite.
 
     ID can be an invite ID, a prefix of one, a host name or a pattern.
     """
     api = ctx.create_api_client()
     resolved_id = _resolve_id(api, invite_id)
+    if dry_run:
+        return _preview_revocation(ctx, api, resolved_id, members=members)
     hosts: tuple[str, ...] = ()
     if members:
         result = _revoke_with_members(ctx, api, resolved_id)
@@ -255,12 +261,32 @@ def revoke(ctx: CLIContext, *, invite_id: str, members: bool) -> None:
         ctx.screen.line(f"invite {short_id(resolved_id)} revoked")
         if members:
             ctx.screen.line(f"revoked hosts: {', '.join(hosts) or 'none were left'}")
-    report = enforcement.Report(ctx).finish(
+    verifiers: list[enforcement.Verifier] = (
         ["key_holders", "nodes", "proxies"] if members else ["key_holders"]
     )
+    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(verifiers)
     if ctx.json:
         payload = {"invite_id": resolved_id, "state": "revoked", "members": hosts}
         ctx.screen.print_json("invite-revoke", payload | {"changed": changed} | report)
+    return revoking.get_exit_status(report, verifiers, wait)
+
+
+def _preview_revocation(ctx: CLIContext, api: APIClient, invite_id: str, *, members: bool) -> int:
+    invites = api.get("/v1/invites", InviteListView).invites
+    entry = next((one for one in invites if one.invite_id == invite_id), None)
+    if entry is None:
+        raise NotFoundError(
+            f"no listed invite has the ID {invite_id}", hint=ctx.format_command("invite list")
+        )
+    hosts = api.call(RevokeInviteWithMembers(invite_id, dry_run=True)).members if members else ()
+    if not entry.uses and entry.state not in {"open", "expired", "revoked"}:
+        raise ConflictError(f"this invite is already {entry.state}")
+    subject = f"invite {short_id(invite_id)} for {entry.host}"
+    text = revoking.describe_plan(subject, is_done=entry.state == "revoked")
+    if hosts:
+        text += f"; would revoke its hosts: {', '.join(hosts)}"
+    payload = {"invite_id": invite_id, "state": entry.state, "members": hosts}
+    return revoking.finish_dry_run(ctx, text, "invite-revoke", payload)
 
 
 def _resolve_id(api: APIClient, query: str) -> str:

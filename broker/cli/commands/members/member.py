@@ -8,7 +8,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.members import replacement, table
 from broker.cli.context import CLIContext
 from broker.cli.node import removal
@@ -37,13 +37,6 @@ from broker.wire.roster import (
     RevokeMember,
 )
 
-_WAIT_OPTION = click.option(
-    "--wait",
-    type=DURATION,
-    default=None,
-    metavar="DUR",
-    help="Wait up to DUR for all online hosts to enforce the revocation.",
-)
 _format_hosts = partial(abbreviate_list, limit=10)
 DEFAULT_WAIT_MS = 4_000
 """How long to wait for online members to enforce a revocation if --wait is not given."""
@@ -142,8 +135,8 @@ def show(ctx: CLIContext, *, host: str) -> None:
     is_flag=True,
     help="With --stolen: keep HOST, and report the key holder that had its name before.",
 )
-@click.option("--dry-run", is_flag=True, help="Show what would be revoked.")
-@_WAIT_OPTION
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def revoke(
     ctx: CLIContext,
@@ -273,7 +266,7 @@ def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
 
 @member.command()
 @click.argument("host", type=HOST)
-@_WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     """Show which hosts enforce the revocation of HOST.

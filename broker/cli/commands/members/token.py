@@ -5,7 +5,7 @@ from typing import get_args
 import click
 
 from broker.cli.api.client import APIClient
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.access import owner_option
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandGroup, pass_session
@@ -13,8 +13,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_rfc3339, short_id
-from broker.errors import ConflictError
-from broker.runtime.exit_codes import Exit
+from broker.errors import ConflictError, NotFoundError
 from broker.wire.ids import Scope
 from broker.wire.tokens import CreateAPITokenBody, ListTokens, RevokeToken, TokenCreated
 
@@ -121,9 +120,13 @@ def list_(ctx: CLIContext) -> None:
 
 @token.command()
 @click.argument("name")
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, name: str) -> int:
+def revoke(ctx: CLIContext, *, name: str, dry_run: bool, wait: Duration | None) -> int:
     """Permanently revoke an API token by name or ID."""
+    if dry_run:
+        return _preview_revocation(ctx, name)
     ctx.confirm(
         f"Revoke {name}? Programs that use this token will stop working.", "nothing was revoked"
     )
@@ -131,10 +134,25 @@ def revoke(ctx: CLIContext, *, name: str) -> int:
     result = ctx.unless_done(lambda: api.call(RevokeToken(name)))
     if not ctx.json:
         ctx.screen.line(f"token {name} revoked")
-    report = enforcement.Report(ctx).finish(["key_holders"], name)
+    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["key_holders"], name)
     if ctx.json:
         ctx.screen.print_json(
             "token-revoke",
             {"name": name, "state": "revoked", "changed": result is not None} | report,
         )
-    return Exit.OK
+    return revoking.get_exit_status(report, ["key_holders"], wait)
+
+
+def _preview_revocation(ctx: CLIContext, name: str) -> int:
+    tokens = ctx.create_api_client().call(ListTokens()).tokens
+    matches = [one for one in tokens if name in (one.name, one.token_id, short_id(one.token_id))]
+    if not matches:
+        raise NotFoundError(
+            f"no listed token has the name or ID {name}", hint=ctx.format_command("token list")
+        )
+    active = [f"{one.name} ({short_id(one.token_id)})" for one in matches if one.state == "active"]
+    state = "active" if active else matches[0].state
+    text = (
+        f"would revoke token {', '.join(active)}" if active else f"token {name} is already {state}"
+    )
+    return revoking.finish_dry_run(ctx, text, "token-revoke", {"name": name, "state": state})

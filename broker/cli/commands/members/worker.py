@@ -2,18 +2,18 @@
 
 import click
 
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
+from broker.display.duration import Duration
 from broker.display.formatting import format_rfc3339
 from broker.runtime.exit_codes import Exit
 from broker.wire import remote_workers
 from broker.wire.node import GetNode
 
 KEY_PREFIX_LENGTH = 16
-_DRY_RUN_OPTION = click.option("--dry-run", is_flag=True, help="Show what would be done.")
 
 
 @click.group(cls=CommandGroup)
@@ -23,7 +23,7 @@ def worker() -> None:
 
 @worker.command()
 @click.argument("host", type=HOST)
-@_DRY_RUN_OPTION
+@click.option("--dry-run", is_flag=True, help="Show what would be done.")
 @pass_session
 def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
     """Authorize HOST to run renewal workers for this CA.
@@ -61,9 +61,10 @@ def enroll(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
 
 @worker.command()
 @click.argument("host", type=HOST)
-@_DRY_RUN_OPTION
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
 @pass_session
-def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
+def revoke(ctx: CLIContext, *, host: str, dry_run: bool, wait: Duration | None) -> int:
     """Revoke the authorization of the workers on HOST.
 
     HOST remains enrolled. Its workers are rejected at their next request, and their jobs are
@@ -80,13 +81,17 @@ def revoke(ctx: CLIContext, *, host: str, dry_run: bool) -> int:
         workers = api.call(remote_workers.ListRemoteWorkers()).workers
         view = next(entry for entry in workers if entry.host == host)
     if not ctx.json:
-        verb = "would be" if dry_run else "is"
+        verb = "would be" if dry_run and changed else "is"
         ctx.screen.line(f"the worker key of {view.host} {verb} revoked")
-    report = {} if dry_run else enforcement.Report(ctx).finish(["key_holders"])
+    report = (
+        {}
+        if dry_run
+        else enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["key_holders"])
+    )
     if ctx.json:
         report |= {"changed": changed, "dry_run": dry_run}
         ctx.screen.print_json("worker-revoke", to_json_value(view) | report)
-    return Exit.OK
+    return Exit.OK if dry_run else revoking.get_exit_status(report, ["key_holders"], wait)
 
 
 @worker.command("list")

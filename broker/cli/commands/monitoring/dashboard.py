@@ -8,7 +8,7 @@ import click
 import msgspec
 
 from broker.cli import user_files
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.access import owner_option
 from broker.cli.commands.guests.output import choose_output_files, write_certificate_output_files
 from broker.cli.context import CLIContext
@@ -22,6 +22,7 @@ from broker.clock import wall_clock_s
 from broker.display.dns_records import format_address_record
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_date
+from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire import dashboard as wire
@@ -293,13 +294,19 @@ def _print_grant_result(
 @dashboard.command()
 @_person_argument
 @click.option("--serial", callback=_parse_serial, help="Withdraw only from this certificate.")
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
 @pass_session
-def withdraw(ctx: CLIContext, *, person: str, serial: str) -> int:
+def withdraw(
+    ctx: CLIContext, *, person: str, serial: str, dry_run: bool, wait: Duration | None
+) -> int:
     """End a person's access to the dashboard.
 
     The certificates stay valid for other services. For a lost device, use `certmesh device revoke`.
     """
     subject = f"certificate {serial} of {person}" if serial else person
+    if dry_run:
+        return _preview_withdrawal(ctx, person, serial, subject)
     if not ask_yes_no(ctx, f"Withdraw the dashboard access of {subject}?"):
         ctx.screen.print_note("nothing was changed")
         return Exit.FAILED
@@ -307,11 +314,24 @@ def withdraw(ctx: CLIContext, *, person: str, serial: str) -> int:
     if not ctx.json:
         state = "can no longer log in" if access.changed else "already has no access"
         ctx.screen.line(f"{subject} {state}{'' if serial else ' by certificate'}")
-    report = enforcement.Report(ctx).finish(["key_holders"], person)
+    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["key_holders"], person)
     if ctx.json:
         result = WithdrawResult(access.changed, access.grants)
         ctx.screen.print_json("dashboard-withdraw", to_json_value(result) | report)
-    return Exit.OK
+    return revoking.get_exit_status(report, ["key_holders"], wait)
+
+
+def _preview_withdrawal(ctx: CLIContext, person: str, serial: str, subject: str) -> int:
+    listed = ctx.create_api_client().call(wire.ListDashboardGrants()).grants
+    grants = [one for one in listed if one.person == person]
+    if not any(serial in ("", one.serial) for one in grants):
+        raise NotFoundError(
+            f"{subject} has no dashboard access by certificate",
+            hint=ctx.format_command("dashboard list"),
+        )
+    payload = {"grants": [to_json_value(one) for one in grants if one.state == "active"]}
+    text = f"would withdraw the dashboard access of {subject}"
+    return revoking.finish_dry_run(ctx, text, "dashboard-withdraw", payload)
 
 
 @dashboard.command("list")

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
-from broker.cli.commands import enforcement
+from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.certificates.services import certs, saved_options, site_rows
 from broker.cli.commands.guests.output import CRL_NOTE, print_step_after_grant
 from broker.cli.context import CLIContext
@@ -221,29 +221,36 @@ def _change_names(ctx: CLIContext, request: wire.ChangeGuestNames) -> None:
             raise
 
 
-def revoke(ctx: CLIContext, target: str, reason: str, *, compromised: bool, dry_run: bool) -> int:
+def revoke(
+    ctx: CLIContext,
+    target: str,
+    reason: str,
+    *,
+    compromised: bool,
+    dry_run: bool,
+    wait: Duration | None,
+) -> int:
     """End the grant of `SERVICE@HOST`, and revoke its certificates. The host may be offline."""
     api, (name, _, host) = ctx.create_api_client(), target.partition("@")
     view = service_grants.call_with_label(api, target, lambda label: api.call(wire.GetGuest(label)))
     subject = f"the service {name} on {host} ({', '.join(view.guest.names)})"
-    changed, report = False, {}
-    if not dry_run:
-        ctx.confirm(f"Revoke {subject} and free its names?", "nothing was revoked")
+    payload = {"service": name, "host": host}
+    if dry_run:
+        is_done = view.guest.state == "revoked" and not compromised
+        text = revoking.describe_plan(subject, is_done=is_done)
+        return revoking.finish_dry_run(ctx, text, "cert-revoke-service", payload)
+    ctx.confirm(f"Revoke {subject} and free its names?", "nothing was revoked")
 
-        def send(label: str) -> object:
-            return api.call(wire.RevokeGuest(label, reason, compromised=compromised))
+    def send(label: str) -> object:
+        return api.call(wire.RevokeGuest(label, reason, compromised=compromised))
 
-        done = ctx.unless_done(lambda: service_grants.call_with_label(api, target, send))
-        changed = done is not None
-        if changed and not ctx.json:
-            ctx.screen.line(f"revoked {subject}")
-            ctx.screen.print_note(f"to delete its key, on {host}: certmesh cert remove {name}")
-            ctx.screen.print_note(CRL_NOTE)
-        enforcement.note_lost_certificates(ctx, view.restored_at)
-        report = enforcement.Report(ctx).finish(["proxies"])
-    elif not ctx.json:
-        ctx.screen.line(f"would revoke {subject}")
+    changed = ctx.unless_done(lambda: service_grants.call_with_label(api, target, send)) is not None
+    if changed and not ctx.json:
+        ctx.screen.line(f"revoked {subject}")
+        ctx.screen.print_note(f"to delete its key, on {host}: certmesh cert remove {name}")
+        ctx.screen.print_note(CRL_NOTE)
+    enforcement.note_lost_certificates(ctx, view.restored_at)
+    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["proxies"])
     if ctx.json:
-        payload = {"service": name, "host": host, "changed": changed}
-        ctx.screen.print_json("cert-revoke-service", payload | report)
-    return Exit.OK
+        ctx.screen.print_json("cert-revoke-service", {**payload, "changed": changed} | report)
+    return revoking.get_exit_status(report, ["proxies"], wait)
