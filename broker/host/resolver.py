@@ -1,12 +1,12 @@
 """Resolve several names within a time limit, which `getaddrinfo` does not have."""
 
 import threading
-import time
 from collections.abc import Iterable
 
+from broker.clock import boottime_ms
 from broker.host.addresses import resolve_name
 
-TIMEOUT_S = 2.0
+TIMEOUT_MS = 2000
 NAMES_MAX = 128
 
 
@@ -20,9 +20,9 @@ def resolve_all(names: Iterable[str]) -> dict[str, frozenset[str]]:
 
     # Unlike an executor's threads, daemon threads do not delay the exit of the process.
     threads = [threading.Thread(target=resolve, args=(name,), daemon=True) for name in chosen]
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline_ms = boottime_ms() + TIMEOUT_MS
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(max(0, deadline - time.monotonic()))
+        thread.join(max(0, deadline_ms - boottime_ms()) / 1000)
     return answers.copy()

@@ -91,7 +91,7 @@ def test_host_on_loopback_looks_nothing_up(monkeypatch):
 def test_silent_resolver_is_not_waited_for(monkeypatch):
     release = threading.Event()
     monkeypatch.setattr(resolver, "resolve_name", lambda _: release.wait(30) or {HOST})
-    monkeypatch.setattr(resolver, "TIMEOUT_S", 0.01)
+    monkeypatch.setattr(resolver, "TIMEOUT_MS", 10)
     answers = resolver.resolve_all([WIKI])
     release.set()
     assert answers == {WIKI: frozenset()}
