@@ -244,7 +244,7 @@ def test_suggested_commands_end_all_other_access(
         "login block sub_alice",
     ]
     assert [run(command) for command in commands] == [
-        [],  # a device leads to no person
+        [],
         commands[2:],
         commands[3:],
         ["guest revoke phone"],  # JSON keeps the former name
