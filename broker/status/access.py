@@ -1,4 +1,4 @@
-"""Find the access that a person owns, and the unowned access that has their name."""
+"""Find the access that a person owns or that has their name, and similar unowned access."""
 
 import re
 import shlex
@@ -150,8 +150,10 @@ def _match_owner(credential: owners.Credential, names: _Names) -> wire.Match | N
 
 
 def _match_name(ledger: Ledger, credential: owners.Credential, names: _Names) -> wire.Match | None:
-    """Skip somebody else's access, unless a token or session could have hidden it that way."""
+    """Skip somebody else's similar access, unless a token or session could have hidden it."""
     name = credential.name
+    if name in names.exact:
+        return "exact"
     if (credential.people and not credential.is_unconfirmed) or not _has_any_name(name, names):
         return None
     if name not in names.verified and is_server(ledger, credential):

@@ -53,6 +53,16 @@ def test_also_does_not_end_what_a_namesake_owns(real_broker):
     assert [one.name for one in end(real_broker, "anna", also=("max",)).ended] == ["anna", "max"]
 
 
+@pytest.mark.parametrize("words", ["phone-anna", "bob --also phone-anna"])
+def test_exact_name_ends_whoever_owns_it(real_broker, certmesh, words):
+    for label, person in (("phone-anna", "anna"), ("old-phone-anna", "anna"), ("ipad", "bob")):
+        issue(real_broker, label)
+        set_owner(real_broker, label, person)
+    done = certmesh("login", "revoke", *words.split(), "--yes")
+    assert (done.status, "old-phone-anna" in done.out + done.err) == (0, False)
+    assert list_remaining(real_broker, "anna") == {"device:old-phone-anna"}
+
+
 def test_mistyped_keep_ends_nothing(real_broker):
     issue(real_broker, "anna")
     with pytest.raises(NotFoundError):

@@ -3,15 +3,18 @@
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
-from broker.errors import ForbiddenError, MalformedMessageError
+from broker.errors import ForbiddenError, MalformedMessageError, NotPrimaryError
 from broker.ledger.ssh import SSHQueries
 from broker.node import gaps
 from broker.node.state import NodeState
 from broker.runtime.exit_codes import Exit
 from broker.ssh import revocation
 from broker.wire import lost_holders
+from broker.wire.end_access import EndAccess
+from broker.wire.reasons import Reason
 from tests.support.login import helpers as login
 from tests.support.mesh.ssh_helpers import make_ssh_public_key, sign_user
 from tests.support.revocation.clients import issue
@@ -19,7 +22,22 @@ from tests.support.revocation.clients import issue
 pytestmark = pytest.mark.long
 
 
+@pytest.fixture(params=["current", "older"])
+def either_primary(request, monkeypatch):
+    """Run a test again with a primary that does not know `EndAccess`."""
+    call = APIClient.call
+
+    def refuse_end_access(api, message):
+        if isinstance(message, EndAccess):
+            raise NotPrimaryError("birch is not the primary", reason=Reason.PRIMARY_ELSEWHERE)
+        return call(api, message)
+
+    if request.param == "older":
+        monkeypatch.setattr(APIClient, "call", refuse_end_access)
+
+
 @pytest.mark.parametrize("person", ["alice", login.ALICE])
+@pytest.mark.usefixtures("either_primary")
 def test_every_kind_of_access_ends(real_broker, certmesh, home, person):
     login.enable(real_broker)
     login.sign_in(real_broker, username="bob")  # a claim must not end the access of bob
@@ -59,6 +77,7 @@ def test_yes_confirms_no_guess(real_broker, certmesh, words):
     assert "device revoke phone-dana-marie" in done.err
 
 
+@pytest.mark.usefixtures("either_primary")
 def test_each_guess_is_confirmed_by_itself(real_broker, certmesh, monkeypatch):
     for label in ("phone-dana", "phone-dana-marie"):
         issue(real_broker, label)
@@ -77,6 +96,7 @@ def test_account_with_a_longer_address_is_listed(real_broker, certmesh):
     assert (done.status, f"login block {address}" in done.err) == (Exit.ATTENTION, True)
 
 
+@pytest.mark.usefixtures("either_primary")
 def test_only_a_match_is_a_success(real_broker, certmesh):
     issue(real_broker, "dana")
     assert certmesh("login", "revoke", "dana", "--yes").status == Exit.OK
@@ -124,6 +144,7 @@ def test_failed_revocation_is_enforced_nowhere(real_broker, certmesh, monkeypatc
 
 
 def test_older_primary_is_explained(console, certmesh):
+    console.set_error_reply("GET", "/v1/access/dana", MalformedMessageError("unknown request"))
     console.set_error_reply(
         "POST", "/v1/people/dana/revoke", MalformedMessageError("unknown request")
     )
@@ -131,6 +152,7 @@ def test_older_primary_is_explained(console, certmesh):
     assert (done.status, "ssh revoke" in done.err) == (Exit.CONFLICT, True)
 
 
+@pytest.mark.usefixtures("either_primary")
 def test_account_that_used_the_address_is_not_blocked_unasked(real_broker, certmesh):
     other = "marie@example.org"
     login.enable(real_broker)
@@ -162,6 +184,7 @@ def test_device_added_since_a_restore_may_have_a_lost_namesake(
 
 
 @pytest.mark.parametrize("loss", ["", "restore", "removed primary", "absent primary"])
+@pytest.mark.usefixtures("either_primary")
 def test_access_that_the_ca_may_have_lost_ends_too(real_broker, certmesh, monkeypatch, loss):
     sign_user(real_broker, "bob", make_ssh_public_key())
     certmesh("token", "create", "dora")

@@ -1,13 +1,16 @@
 """`certmesh login revoke`: show the broker's plan to end a person's access, and confirm it."""
 
 import shlex
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import click
 from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient
+from broker.cli.api.older_primary import OlderPrimary
 from broker.cli.commands import enforcement
 from broker.cli.commands.certificates import ssh_revoke
 from broker.cli.context import CLIContext
@@ -24,11 +27,14 @@ from broker.errors import (
     NotPrimaryError,
     UnknownKindError,
 )
+from broker.runtime import offboarding
 from broker.runtime.exit_codes import Exit
 from broker.wire.access import AccessKind, ListOwners
 from broker.wire.end_access import NAMES_MAX, EndAccess, EndAccessAnswer
 from broker.wire.reasons import Reason
 
+_Sender = Callable[[EndAccess], EndAccessAnswer]
+_UNSUPPORTED = (MalformedMessageError, NotFoundError, UnknownKindError)
 _VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
 """Every run asks all of these, because an earlier command may have ended part of the access."""
 _AFFECTED: dict[AccessKind | None, tuple[enforcement.Verifier, ...]] = {
@@ -71,14 +77,14 @@ def revoke(
         raise click.UsageError(f"give --also and --keep at most {NAMES_MAX} times each")
     api = ctx.create_api_client()
     request = EndAccess(person, also, keep, reason=reason)
-    plan = _fetch_plan(api, request)
+    plan, send = _fetch_plan(api, request)
     if unknown := set(keep) - {one.name for one in plan.kept}:
         raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
     _note_consequences(ctx, plan)
     request = replace(request, confirmed=tuple(one.key for one in plan.access))
     if plan.similar and ctx.is_interactive and not (ctx.yes or dry_run):
         request = replace(request, confirmed=_ask_about_similar(ctx, plan))
-        plan = _fetch_plan(api, request)
+        plan = send(replace(request, dry_run=True))
     if not ctx.json and (dry_run or not ctx.yes):
         _print_plan(ctx, plan)
     for problem in revocation_report.iter_plan_warnings(plan, ctx.format_command):
@@ -88,7 +94,7 @@ def revoke(
     if not dry_run:
         if plan.access or plan.unrecorded:
             ctx.confirm(f"End this access of {person}?", "nothing was revoked")
-        answer = api.call(request)
+        answer = send(request)
         report, status = _report(ctx, request, answer, wait)
         payload |= report | {"changed": answer.changed}
     enforcement.note_lost_certificates(ctx, plan.gap.restored_at)
@@ -99,18 +105,26 @@ def revoke(
     return status
 
 
-def _fetch_plan(api: APIClient, request: EndAccess) -> EndAccessAnswer:
+def _fetch_plan(api: APIClient, request: EndAccess) -> tuple[EndAccessAnswer, _Sender]:
+    """Return the plan, and the way to have this primary carry it out."""
+    trial = replace(request, dry_run=True)
+    try:
+        return api.call(trial), api.call
+    except MeshError as error:
+        if not isinstance(error, _UNSUPPORTED) and error.reason != Reason.PRIMARY_ELSEWHERE:
+            raise
+    send = partial(offboarding.end_access, OlderPrimary(api))
     advice = (
-        "if the primary runs an older release, upgrade it or run this there, or use `login block`, "
+        "if the primary runs an older release, upgrade it, or use `login block`, "
         "`ssh revoke`, `device revoke` and `token revoke`"
     )
     try:
-        return api.call(replace(request, dry_run=True))
+        return send(trial), send
     except NotPrimaryError as error:
         if error.reason == Reason.PRIMARY_ELSEWHERE:
             error.hint += f"; {advice}"
         raise
-    except (MalformedMessageError, NotFoundError, UnknownKindError) as error:
+    except _UNSUPPORTED as error:
         raise ConflictError(
             f"the primary cannot search for the access of {request.person[:80]!r}: {error.detail}",
             hint=advice,
