@@ -394,7 +394,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
     # If the CA cannot be reached, nothing is deleted.
     revoked = revoke and service.release(ctx)
     was_issued = service.read_leaf() is not None
-    sites = protected_sites.list_own(ctx, service)
+    sites = _list_protected_sites(ctx, service)
     emptied = service.delete(ctx, keep_files=keep_files or not existed)
     protected_sites.end(ctx, sites)
     if ctx.json:
@@ -443,3 +443,17 @@ def _print_removal(
     if stays_valid:
         command = ctx.format_command(f"cert remove {label} --revoke")
         ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
+
+
+def _list_protected_sites(ctx: CLIContext, service: ServiceFiles) -> list[str]:
+    from broker.cli.commands.certificates.services import protected_sites  # noqa: PLC0415 (`cert list` is faster without)
+
+    if not ctx.settings.check.sites:
+        return []
+    issued = []
+    for label in service.list_labels():
+        one = msgspec.structs.replace(service, label=label)
+        config, leaf = one.read_config(), one.read_leaf()
+        if config is not None and leaf is not None:
+            issued.append(protected_sites.Service(label, leaf.names, config.probes))
+    return protected_sites.list_own(ctx, service.label, issued)

@@ -162,7 +162,7 @@ def _describe_restart(
 ) -> str:
     if not config.restart:
         return ""
-    text = f"certmesh restarts {config.container} for each new certificate"
+    text = f"each new certificate restarts {config.container}"
     if users := containers.list_network_users(config.engine, container):
         text += f", and what uses its network: {', '.join(one.plain_name for one in users)}"
     if program and (command := container_program.suggest_reload(program)):

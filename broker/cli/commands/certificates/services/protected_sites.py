@@ -1,8 +1,7 @@
 """The sites in `check.sites` that belong to a service, and end with it."""
 
-from typing import TYPE_CHECKING
-
-from msgspec.structs import replace
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from broker.cli.context import CLIContext
 from broker.cli.node.settings_change import change_settings
@@ -11,28 +10,28 @@ from broker.errors import MeshError
 from broker.settings.probe_target import parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 
-if TYPE_CHECKING:
-    from broker.cli.commands.certificates.services.certs import ServiceFiles
+
+class Service(NamedTuple):
+    label: str
+    names: Sequence[str]
+    probes: Sequence[str]
 
 
-def list_own(ctx: CLIContext, service: "ServiceFiles") -> list[str]:
-    """Return the sites that use this service's files, and no other service's."""
-    others = [replace(service, label=one) for one in service.list_labels() if one != service.label]
+def list_own(ctx: CLIContext, label: str, services: Sequence[Service]) -> list[str]:
+    """Return the sites that use the files of the service `label`, and no other service's."""
     return [
         url
         for url in ctx.settings.check.sites
-        if _serves(service, url) and not any(_serves(other, url) for other in others)
+        if [one.label for one in services if _serves(one, url)] == [label]
     ]
 
 
-def _serves(service: "ServiceFiles", url: str) -> bool:
-    site, config, leaf = parse_tls_probe_target(url), service.read_config(), service.read_leaf()
-    if config is None or leaf is None:
-        return False
+def _serves(service: Service, url: str) -> bool:
+    site = parse_tls_probe_target(url)
     if service.label == get_service_label(site.host, is_public=True):
         return True
-    has_name = not {site.host, f"*.{site.host.partition('.')[2]}"}.isdisjoint(leaf.names)
-    ports = {parse_tls_probe_target(probe).port for probe in config.probes}
+    has_name = not {site.host, f"*.{site.host.partition('.')[2]}"}.isdisjoint(service.names)
+    ports = {parse_tls_probe_target(probe).port for probe in service.probes}
     # The configuration from `trust check` reads the files of the service with this label.
     return has_name and (site.port in ports or service.label == get_service_label(site.host))
 
