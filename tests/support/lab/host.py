@@ -42,6 +42,10 @@ class LabHost:
         """Whether the host is powered on."""
         return self._pid is not None
 
+    @property
+    def network_namespace(self) -> Path:
+        return Path(f"/proc/{self._pid}/ns/net")
+
     def power_on(self) -> None:
         """Boot the host without starting its node."""
         self._pid = self._lab.boot(self)

@@ -15,10 +15,10 @@ CHROMIUM = shutil.which("chromium") or ""
 
 
 @contextmanager
-def launch_chromium() -> Iterator[Browser]:
-    """Launch the system Chromium."""
+def launch_chromium(program: str | Path = CHROMIUM) -> Iterator[Browser]:
+    """Launch the system Chromium, or a script that wraps it."""
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM)
+        browser = playwright.chromium.launch(executable_path=program)
         try:
             yield browser
         finally:

@@ -13,6 +13,7 @@ from broker.errors import NotFoundError
 from broker.health.deployments import describe_host
 from broker.policy.rules import apply_policy_patch, list_changed_policy_fields
 from broker.units import UnixSeconds
+from broker.wire.access import AccessKind, ListOwners, OwnedAccess, OwnersView
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.approval import (
     ApprovalListView,
@@ -26,6 +27,7 @@ from broker.wire.authority import GetCAInfo
 from broker.wire.backup import ListBackups
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
+from broker.wire.enforcement import EnforcementReport, GetRevocationReport, Reach, RevocationReport
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
@@ -91,6 +93,14 @@ from tests.support.pages.sample_views import make_audit_row, make_member_id
 
 HOURS = 3600
 PAST_ROWS = 1828
+OWNED = (
+    OwnedAccess(AccessKind.DEVICE, "phone", "ann"),
+    OwnedAccess(AccessKind.SSH_USER, "ann", "ann", "roles: admins"),
+    OwnedAccess(AccessKind.DEVICE, "tablet"),
+)
+ENFORCEMENT = EnforcementReport(
+    Reach(9, ("pi-4",), ("laptop",)), Reach(2), Reach(1, ignoring=("proxy",)), Reach(2)
+)
 SERVICES = (
     Deployment(
         "mail",
@@ -202,6 +212,8 @@ class SampleMesh:
             GetMember: self._get_member,
             GetRevocationPropagation: lambda request: self._make_revocation_reply(request.host),
             ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
+            ListOwners: lambda _request: OwnersView(OWNED, len(OWNED)),
+            GetRevocationReport: lambda _request: RevocationReport(ENFORCEMENT),
             ListPeople: lambda _request: PeopleView(None, (), ()),
             GetGuest: lambda _request: self.guest_view,
             ListCertificates: self._list_certificates,

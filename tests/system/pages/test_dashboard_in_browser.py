@@ -54,6 +54,7 @@ PAGES = {
     "/issue?way=acme": "Issue a certificate",
     "/trust": "Trust this CA",
     "/people": "Sign-in is off",
+    "/access": "Who has access",
     "/guests": "2 devices",
     "/members": "12 hosts",
     "/processes": "heartbeat is slow to respond",
@@ -188,6 +189,7 @@ def test_revoking_on_the_member_page_shows_how_many_nodes_reject_the_member(
     page.get_by_label("Reason").fill("sold")
     page.get_by_role("button", name="Revoke wiki").click()
     expect(page.locator("#about")).to_contain_text("9 of 11 hosts already reject it")
+    expect(page.locator("#reach-proxies .bad a")).to_have_text("proxy")
     assert dashboard_server.broker.received_requests(RevokeMember)[-1].reason == "sold"
 
 

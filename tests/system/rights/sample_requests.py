@@ -50,6 +50,8 @@ BODIES: dict[str, Any] = {
     "POST /certificates/{serial}/revoke": {"reason": "lost"},
     "POST /v1/certificates/{serial}/revoke": {"reason": "lost"},
     "POST /members/{host}": {"names": "wiki.home.internal"},
+    "POST /guests/{name}": {"person": "nobody"},
+    "POST /access/end": {"reason": "left"},
     "POST /continuity": {"host": "nobody"},
     "POST /settings/policy": {"leaf_lifetime": "30d"},
 }

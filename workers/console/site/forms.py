@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 from typing import Annotated, Any, get_args, get_origin
-from urllib.parse import parse_qs, quote
+from urllib.parse import parse_qs, quote, urlencode
 
 import msgspec
 from msgspec.structs import replace
@@ -16,7 +16,7 @@ from broker.wire.console_api import RunHookTestBody
 from broker.wire.enrollment import RevokeInvite, RevokeInviteWithMembers, SetTOTPEnrollmentOpen
 from broker.wire.failover import CloseMergeConflictReview
 from broker.wire.guests import RevokeGuest
-from broker.wire.inventory import RevokeCertificate
+from broker.wire.inventory import CertificateRevocation, HolderKind, RevokeCertificate
 from broker.wire.login import BlockPerson, UnblockPerson
 from broker.wire.notifications import SendTestNotification
 from broker.wire.renewal import ForceRenewal
@@ -78,22 +78,29 @@ def _parse_form_field_value(values: list[str], kind: Any) -> object:
 FORMS = (
     (get_endpoint(DecideApproval, approve=True), "/approvals/{id}/approve", "/approvals"),
     (get_endpoint(DecideApproval, approve=False), "/approvals/{id}/deny", "/approvals"),
-    (get_endpoint(RevokeMember), "/members/{host}/revoke", "/members/{host}"),
+    (
+        get_endpoint(RevokeMember),
+        "/members/{host}/revoke",
+        "/members/{host}?report=host&name={host}",
+    ),
     (get_endpoint(RequestMemberRenewal), "/members/{host}/renew", "/members/{host}"),
     (get_endpoint(SendTestNotification, target=""), "/alerts/test", "/alerts"),
-    (get_endpoint(BlockPerson), "/people/{name}/block", "/people"),
+    (get_endpoint(BlockPerson), "/people/{name}/block", "/people?report=person&name={name}"),
     (get_endpoint(UnblockPerson), "/people/{name}/unblock", "/people"),
-    (get_endpoint(RevokeGuest), "/guests/{name}/revoke", "/guests/{name}"),
+    (
+        get_endpoint(RevokeGuest),
+        "/guests/{name}/revoke",
+        "/guests/{name}?report=device&name={name}",
+    ),
     (get_endpoint(RestartProcess), "/processes/{name}/restart", "/processes/{name}"),
     (get_endpoint(ForceRenewal), "/certificate/renew", "/"),
     (get_endpoint(CloseMergeConflictReview), "/reviews/{id}/close", "/continuity"),
     (get_endpoint(SetTOTPEnrollmentOpen), "/settings/enrollment", "/settings"),
-    (get_endpoint(RevokeInvite), "/invites/{id}/revoke", "/invites"),
-    (get_endpoint(RevokeInviteWithMembers), "/invites/{id}/revoke-members", "/invites"),
+    (get_endpoint(RevokeInvite), "/invites/{id}/revoke", "/invites?report=invite"),
     (
-        get_endpoint(RevokeCertificate),
-        "/certificates/{serial}/revoke",
-        "/certificates?state=revoked",
+        get_endpoint(RevokeInviteWithMembers),
+        "/invites/{id}/revoke-members",
+        "/invites?report=invited",
     ),
 )
 """For each form: the API endpoint, the form's action path and the page to redirect to."""
@@ -108,7 +115,23 @@ def build_form_routes(api: Iterable[Route]) -> tuple[Route, ...]:
             for declared, path, to in FORMS
         ),
         adapt_api_route_for_form(hook_test, "/hooks/test", "/hooks"),
+        replace(
+            build_route(get_endpoint(RevokeCertificate)),
+            path="/certificates/{serial}/revoke",
+            decode=decode_form,
+            render=_redirect_to_revoked,
+        ),
     )
+
+
+def _redirect_to_revoked(reply: CertificateRevocation, _request: HTTPRequest) -> HTTPResponse:
+    is_host = reply.certificate.kind in {HolderKind.MEMBER, HolderKind.UNKNOWN}
+    query = {
+        "state": "revoked",
+        "report": "host" if is_host or reply.revoked_members else "device",
+        "name": reply.certificate.holder,
+    }
+    return make_redirect_response(f"/certificates?{urlencode(query)}")
 
 
 def adapt_api_route_for_form(

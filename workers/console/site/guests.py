@@ -2,6 +2,9 @@
 
 from msgspec.structs import replace
 
+from broker.errors import MeshError
+from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, Person, SetOwner
+from broker.wire.base import Body
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
 from broker.wire.guests import (
     PROBE_PROBLEMS,
@@ -20,6 +23,12 @@ from workers.shared.httpserver.routes import (
 )
 
 PAGES_MAX = 5
+
+
+class OwnerForm(Body, frozen=True):
+    """The form that gives a device an owner."""
+
+    person: Person
 
 
 async def fetch_guests(broker: BrokerRequester, first: ListGuests) -> GuestsView:
@@ -50,9 +59,35 @@ async def _build_guest_page_context(request: HTTPRequest, broker: BrokerRequeste
         "view": view,
         "guest": view.guest,
         "deployment": await _find_deployment(view, broker),
+        "person": None if request.caller.lacks_admin_scope else await _find_owner(view, broker),
+        "entered": request.body.person if isinstance(request.body, OwnerForm) else "",
         "section": "/deployments" if view.guest.owner else "/guests",
         "probe_problems": PROBE_PROBLEMS,
     }
+
+
+async def _find_owner(view: GuestView, broker: BrokerRequester) -> str | None:
+    """Return an active device's owner, "" if it has none, or None if that is not known."""
+    if view.guest.owner or view.guest.state != "active":
+        return None
+    try:
+        listed = await broker.ask(ListOwners(), OwnersView)
+    except MeshError:  # a standby shows the device also while the primary is down
+        return None
+    owners = {one.name: one.person for one in listed.access if one.kind is AccessKind.DEVICE}
+    return owners.get(view.guest.label, None if listed.total > len(listed.access) else "")
+
+
+async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    change = SetOwner(
+        AccessKind.DEVICE,
+        request.parameters["name"],
+        request.get_typed_body(OwnerForm).person,
+        request.caller.operator,
+        by_token_or_session=request.caller.is_token_or_session,
+    )
+    await broker.ask(validate_request(change), OwnerChange)
+    return await _build_guest_page_context(request, broker)
 
 
 async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployment | None:
@@ -81,3 +116,4 @@ GUEST = DashboardPageSpec(
     template="guest.html",
     compose=_build_guest_page_context,
 )
+SET_OWNER = replace(GUEST, compose=_set_owner, scope="admin", form=OwnerForm, retry=GUEST)

@@ -51,6 +51,7 @@ class IssueForm(RedactedRepr, Body, frozen=True):
     format: Literal["pem", "p12"] = "pem"
     below: tuple[Text, ...] = ()
     client: Text = ""
+    person: Text = ""
 
 
 async def _build_issue_page_context(request: HTTPRequest, _broker: BrokerRequester) -> Content:
@@ -155,6 +156,7 @@ async def _sign(
         way,
         caller.operator,
         own_guests_only=caller.lacks_admin_scope,
+        person=form.person,
     )
     return await broker.ask(validate_request(request), guests.GuestCertificateIssued)
 
@@ -174,6 +176,7 @@ async def _create_acme_credentials(
         caller.operator,
         form.below,
         own_guests_only=caller.lacks_admin_scope,
+        person=form.person,
     )
     acme = await broker.ask(validate_request(request), GuestEABCredentials)
     setup = acme_client_configs.build_params(acme)

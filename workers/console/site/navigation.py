@@ -9,7 +9,7 @@ TABS = {
     "Overview": ("/",),
     "Services": ("/deployments",),
     "Hosts": ("/members", "/invites", "/continuity"),
-    "Devices and people": ("/guests", "/people", "/ssh", "/trust"),
+    "Devices and people": ("/guests", "/access", "/people", "/ssh", "/trust"),
     "Activity": ("/audit", "/approvals", "/alerts", "/certificates"),
     "Settings": ("/settings", "/processes", "/hooks"),
 }

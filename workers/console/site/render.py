@@ -11,7 +11,7 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from broker.display import backup_copies, vocabulary
+from broker.display import backup_copies, renamed_commands, vocabulary
 from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
 from broker.display.formatting import (
     escape_for_terminal,
@@ -46,6 +46,7 @@ SECURITY_HEADERS: Mapping[str, str] = {
 }
 FILTERS: Mapping[str, Callable[..., str]] = {
     "age": format_age,
+    "current_command": renamed_commands.to_current,
     "date": format_date,
     "describe_copies": backup_copies.describe,
     "due_in": format_due_in,

@@ -21,7 +21,14 @@ from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
-from workers.console.site import certificates, navigation, processes, render
+from workers.console.site import (
+    access,
+    certificates,
+    navigation,
+    processes,
+    render,
+    revocation_report,
+)
 from workers.console.site.alerts import ALERTS
 from workers.console.site.approvals import APPROVALS
 from workers.console.site.audit import AuditPageHandler
@@ -29,7 +36,7 @@ from workers.console.site.commands import Commands, detect_shell
 from workers.console.site.deployments import DEPLOYMENTS
 from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
 from workers.console.site.forms import build_form_routes, decode_form
-from workers.console.site.guests import GUEST, GUESTS
+from workers.console.site.guests import GUEST, GUESTS, SET_OWNER
 from workers.console.site.hooks import build_hooks_page_spec
 from workers.console.site.hosts import HOSTS
 from workers.console.site.issue import ISSUE, ISSUED
@@ -99,6 +106,9 @@ class DashboardSite:
             DEPLOYMENTS,
             HOSTS,
             GUESTS,
+            access.ACCESS,
+            access.END_ACCESS,
+            access.ACCESS_ENDED,
             PEOPLE,
             SSH,
             APPROVALS,
@@ -111,6 +121,7 @@ class DashboardSite:
             certificates.MEMBER,
             certificates.ADD_MEMBER_NAME,
             GUEST,
+            SET_OWNER,
             INVITES,
             ISSUE,
             ISSUED,
@@ -183,6 +194,8 @@ class DashboardSite:
                 return self._renderer.render(
                     spec.retry.template, content, to_http_error(error).status
                 )
+            if has_scope(request.caller.session.scopes, "read"):
+                content = {**content, "report": await revocation_report.fetch(request, broker)}
             warning = await self._changes.recheck()
             return self._renderer.render(
                 spec.template,
@@ -218,6 +231,7 @@ class DashboardSite:
             "has_unready_standby": bool(list_unready_standbys(status.standbys)),
             "now": status.now,
             "error": None,
+            "report": None,
             "unreplicated": "",
         }
 

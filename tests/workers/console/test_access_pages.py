@@ -1,0 +1,95 @@
+"""Owners, ending a person's access and the revocation report in the dashboard of a real broker."""
+
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlencode
+
+import pytest
+
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.ids import Service
+from broker.wire.tokens import CreateToken, TokenView
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
+from workers.console.dashboard_auth import hash_token
+
+pytestmark = pytest.mark.long
+END_ANNA = "/access/end?name=anna&report=person"
+
+
+@pytest.fixture
+def site(home: Path) -> Iterator[PermanentDashboard]:
+    """A mesh in which anna owns the API token `deploy`."""
+    with run_permanent_dashboard(home) as running:
+        token = CreateToken(hash_token("secret"), "deploy", ("read",), 0, "ann", person="anna")
+        running.broker.ask(Service.CONSOLE, token, TokenView)
+        yield running
+
+
+def fetch(site: PermanentDashboard, identity: Path, path: str, status: int = 200, **form) -> str:
+    """Get a page or post a form, and follow a redirect."""
+    with closing(site.connect(identity)) as connection:
+        body = urlencode(form, doseq=True)
+        connection.request("POST" if form else "GET", path, body, {"Origin": site.origin})
+        response = connection.getresponse()
+        page = response.read().decode()
+    if response.status == 303:
+        return fetch(site, identity, response.headers["Location"], status)
+    assert response.status == status, page
+    return page
+
+
+def add_device(site: PermanentDashboard, label: str, person: str = "") -> str:
+    request = IssueGuestCertificate(
+        label, make_csr(label), (), "client", operator="ann", person=person
+    )
+    return site.broker.ask(Service.CONSOLE, request, GuestCertificateIssued).issued.serial
+
+
+def test_only_confirmed_access_ends_and_the_rest_is_named(site: PermanentDashboard) -> None:
+    admin = site.grant("alice", "admin")
+    add_device(site, "pixel", "anna")
+    add_device(site, "anna-tv")
+    add_device(site, "anna-watch")
+    plan = fetch(site, admin, "/access/end?name=anna")
+    assert "token revoke deploy" in plan
+    offered = re.findall(r'name="confirmed" value="(.*?)"', plan)
+    add_device(site, "later", "anna")
+
+    chosen = [key for key in offered if "anna-tv" not in key]
+    page = fetch(site, admin, END_ANNA, confirmed=chosen, reason="left")
+
+    labels = ("pixel", "anna-tv", "anna-watch", "later")
+    assert [*filter(site.broker.ledger.find_active_guest_by_label, labels)] == ["anna-tv", "later"]
+    for remaining in ("/guests/anna-tv", "/guests/later", "token revoke deploy"):
+        assert remaining in page.partition('id="report"')[2]
+
+
+def test_form_cannot_end_a_token(site: PermanentDashboard) -> None:
+    admin = site.grant("alice", "admin")
+    fetch(site, admin, END_ANNA, confirmed="token:deploy")
+    assert "API token, " in fetch(site, admin, "/access?q=deploy")
+
+
+def test_device_gets_an_owner_once(site: PermanentDashboard) -> None:
+    admin = site.grant("alice", "admin")
+    add_device(site, "pixel")
+    assert 'id="owner"' in fetch(site, admin, "/guests/pixel")
+    assert 'id="owner"' not in fetch(site, admin, "/guests/pixel", person="anna")
+    fetch(site, admin, "/guests/pixel", 403, person="bob")
+    assert "/guests/pixel" in fetch(site, admin, "/access?q=anna")
+    assert "/guests/pixel" not in fetch(site, admin, "/access?q=bob")
+
+
+def test_revocations_lead_to_a_report_that_lists_access_only_for_admins(
+    site: PermanentDashboard,
+) -> None:
+    admin, reader = site.grant("alice", "admin"), site.grant("carol", "read")
+    serial = add_device(site, "anna")
+    for form in (f"/certificates/{serial}/revoke", "/guests/anna/revoke"):
+        assert "token revoke deploy" in fetch(site, admin, form, reason="lost")
+    page = fetch(site, reader, "/guests/anna?report=device&name=anna")
+    assert "reach-key_holders" in page
+    assert "token revoke" not in page

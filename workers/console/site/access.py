@@ -1,0 +1,100 @@
+"""The pages that show who has access, and end a person's access."""
+
+from itertools import groupby
+from urllib.parse import unquote
+
+from msgspec.structs import replace
+
+from broker.display.revocation_report import iter_plan_warnings
+from broker.errors import NotFoundError
+from broker.wire import access as wire
+from broker.wire.base import Body
+from broker.wire.end_access import EndAccess, EndAccessAnswer
+from broker.wire.ids import Text
+from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    StrQueryParameter,
+    validate_request,
+)
+
+NOUNS = {**wire.KIND_NOUNS, wire.AccessKind.SIGN_IN: "sign-in"}
+SELECTABLE_KINDS = (wire.AccessKind.DEVICE, wire.AccessKind.SIGN_IN)
+"""Other kinds get no checkbox, because the broker does not end them for a session."""
+
+
+class EndAccessForm(Body, frozen=True):
+    """`confirmed` has the percent-encoded keys of the entries that the operator saw and chose."""
+
+    confirmed: tuple[str, ...] = ()
+    reason: Text = ""
+
+
+async def _list_access(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    view = await broker.ask(wire.ListOwners(), wire.OwnersView)
+    shown = (one for one in view.access if matches_search(request, one.person, one.name))
+    groups = [(person, list(group)) for person, group in groupby(shown, lambda one: one.person)]
+    return {"view": view, "groups": groups, "nouns": NOUNS}
+
+
+def _build_dry_run(request: HTTPRequest) -> EndAccess:
+    person = request.query.get("name", "").strip()
+    if not person:
+        raise NotFoundError("no person was named", hint="choose one on the Access page")
+    return EndAccess(
+        person,
+        dry_run=True,
+        operator=request.caller.operator,
+        by_token_or_session=request.caller.is_token_or_session,
+    )
+
+
+async def _preview(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    answer = await broker.ask(validate_request(_build_dry_run(request)), EndAccessAnswer)
+    reason = request.body.reason if isinstance(request.body, EndAccessForm) else ""
+    selectable = [one for one in answer.similar if one.kind in SELECTABLE_KINDS]
+    unchosen = (*answer.forbidden, *answer.similar, *answer.servers)
+    return {
+        **_describe(answer),
+        "selectable": selectable,
+        "beyond": [one for one in unchosen if one not in selectable],
+        "reason": reason,
+    }
+
+
+async def _end_access(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    form = request.get_typed_body(EndAccessForm)
+    confirmed = tuple(map(unquote, form.confirmed))
+    end = replace(_build_dry_run(request), dry_run=False, reason=form.reason, confirmed=confirmed)
+    return _describe(await broker.ask(validate_request(end), EndAccessAnswer))
+
+
+def _describe(answer: EndAccessAnswer) -> Content:
+    warnings = (*answer.problems, *iter_plan_warnings(answer))
+    return {"answer": answer, "warnings": warnings, "nouns": NOUNS}
+
+
+ACCESS = DashboardPageSpec(
+    path="/access",
+    title="Access",
+    template="access.html",
+    compose=_list_access,
+    scope="admin",
+    query=(SEARCH,),
+)
+END_ACCESS = DashboardPageSpec(
+    path="/access/end",
+    title="End a person's access",
+    template="end_access.html",
+    compose=_preview,
+    scope="admin",
+    query=(StrQueryParameter(name="name", summary="The person."),),
+)
+ACCESS_ENDED = replace(
+    END_ACCESS,
+    template="access_ended.html",
+    compose=_end_access,
+    form=EndAccessForm,
+    retry=END_ACCESS,
+)
