@@ -37,7 +37,7 @@ BODIES: dict[str, Any] = {
     },
     "POST /people/{name}/block": {"reason": "left"},
     "POST /v1/people/{name}/block": {},
-    "POST /v1/people/{name}/revoke": {"dry_run": True},
+    "POST /v1/people/{name}/revoke": {},
     "POST /people/{name}/unblock": {},
     "POST /v1/people/{name}/unblock": {},
     "POST /v1/ssh/revoke-ca": {},
