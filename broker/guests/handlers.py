@@ -12,6 +12,7 @@ from broker.authority.revocation import (
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
+from broker.display import wildcards
 from broker.errors import ConflictError, MalformedMessageError, NotFoundError
 from broker.guests import grants, lookup
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
@@ -24,7 +25,6 @@ from broker.ledger.rows import ACMEAccountRow, GuestRow
 from broker.node import gaps, service_lifetimes
 from broker.node.deployments import save_changed_reports
 from broker.pki.operator_csr import parse_operator_csr
-from broker.policy import wildcards
 from broker.policy.names import canonicalize_sans
 from broker.renewal.deployed_certificates import list_certificates_in_use_by
 from broker.units import UnixSeconds

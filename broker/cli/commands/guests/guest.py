@@ -33,11 +33,10 @@ from broker.cli.terminal import pki_input
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.clock import wall_clock_s
-from broker.display import vocabulary
+from broker.display import vocabulary, wildcards
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError
-from broker.policy import wildcards
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import (
     AuthorizeServiceCertificate,

@@ -19,10 +19,9 @@ from broker.cli.context import CLIContext
 from broker.cli.file_extensions import require_format_fits
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.display import acme_client_configs
+from broker.display import acme_client_configs, wildcards
 from broker.display.acme_address import get_ca_address
 from broker.errors import ConflictError
-from broker.policy import wildcards
 from broker.wire.acme import CreateGuestEABCredentials
 from broker.wire.problems import ProblemCode
 

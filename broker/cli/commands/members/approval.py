@@ -13,10 +13,10 @@ from broker.cli.terminal.arguments import matches_id_or_host, resolve_id_from_pr
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import redraw_forever
 from broker.clock import wall_clock_s
+from broker.display import wildcards
 from broker.display.duration import format_age, format_due_in
 from broker.display.formatting import group_digits, short_id
 from broker.errors import ConflictError, NotFoundError
-from broker.policy import wildcards
 from broker.wire.approval import (
     SERVICE_METHOD,
     ApprovalListView,

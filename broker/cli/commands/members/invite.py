@@ -16,13 +16,12 @@ from broker.cli.terminal.arguments import HOST, matches_id_or_host, resolve_id_f
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
 from broker.clock import wall_clock_s
-from broker.display import theft_text
+from broker.display import theft_text, wildcards
 from broker.display.duration import Duration, format_due_in
 from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.display.invite_text import describe_invite
 from broker.errors import ConflictError, MeshError, NotFoundError
 from broker.host.addresses import LOOPBACK, is_local_address
-from broker.policy import wildcards
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.console_api import INVITE_TTL_S_MAX, CreateInviteBody, InviteCreated
 from broker.wire.enrollment import (

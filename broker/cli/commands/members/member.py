@@ -17,11 +17,10 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
-from broker.display import theft_text
+from broker.display import theft_text, wildcards
 from broker.display.duration import Duration, format_time_left
 from broker.display.formatting import format_count, format_rfc3339, short_id
 from broker.errors import MeshError
-from broker.policy import wildcards
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
 from broker.wire.api import APIRequest

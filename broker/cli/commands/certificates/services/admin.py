@@ -15,11 +15,10 @@ from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session,
 from broker.cli.terminal.json_output import to_json_value
 from broker.clock import wall_clock_s
 from broker.deploy.sites import Site
-from broker.display import vocabulary
+from broker.display import vocabulary, wildcards
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, NotFoundError
-from broker.policy import wildcards
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
 from broker.wire import guests as wire

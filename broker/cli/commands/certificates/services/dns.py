@@ -8,9 +8,8 @@ from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
 from broker.cli.node import service_dns
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.display import dns_records
+from broker.display import dns_records, wildcards
 from broker.errors import NotPrimaryError
-from broker.policy import wildcards
 from broker.text import abbreviate_list
 from broker.wire.guests import get_service_name
 from broker.wire.roster import GetMember
