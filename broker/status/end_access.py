@@ -32,7 +32,7 @@ def end_access(
 
 
 @dataclass
-class _LocalPrimary(offboarding.Primary):
+class _LocalPrimary:
     status: StatusState
     batch: Batch
     caller: Caller

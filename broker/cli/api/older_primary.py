@@ -2,13 +2,12 @@
 
 from broker.cli.api.client import APIClient
 from broker.errors import MeshError
-from broker.runtime import offboarding
 from broker.wire.access import AccessKind
 from broker.wire.api import APIRequest, R
 from broker.wire.enforcement import ListAccess
 
 
-class OlderPrimary(offboarding.Primary):
+class OlderPrimary:
     def __init__(self, api: APIClient) -> None:
         self._api = api
         self._successes = 0
