@@ -13,8 +13,8 @@ SYSTEM_HOME = "/var/lib/certmesh"
 """The node that root reaches without --home."""
 
 COMMAND_NAMES = (
-    "acme|approval|audit|backup|bugreport|ca|cert|completion|config|dashboard|device|doctor|down|"
-    "drill|enrollment|events|hook|host|init|invite|join|leave|ledger|login|logs|notify|open|"
+    "access|acme|approval|audit|backup|bugreport|ca|cert|completion|config|dashboard|device|doctor|"
+    "down|drill|enrollment|events|hook|host|init|invite|join|leave|ledger|login|logs|notify|open|"
     "peers|ps|reload|restart|review|service|ssh|standby|status|sync|token|trust|up|version|worker|"
     "guest|member"  # former names, in stored reviews and the hints of older nodes
 )
