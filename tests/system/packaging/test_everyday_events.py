@@ -322,7 +322,7 @@ def add_nginx(network, name, label):
     add = ("cert", "add", label, "--for", "nginx", "--probe-wait=3s", "--timeout=3m")
     assert "not_after" in run_json(network.hosts[name], "certmesh", *add)
     network.configure(name)
-    network.hosts[name].limit_free_space(64)
+    network.hosts[name].limit_free_space(128)  # a backup copy must leave 64 MiB free
 
 
 @pytest.fixture
