@@ -22,11 +22,13 @@ from workers.gateway.logic import check_peer_certificate_not_expired
 from workers.gateway.peer_identity import identify_peer
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.gateway.tls import TLSContexts, build_tls_contexts
+from workers.shared import activation
 from workers.shared.httpserver.connection import Connection
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
 from workers.shared.httpserver.health import HealthHandler
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.listener import (
+    adopt_tcp_listener,
     explain_listen_error,
     open_tcp_listener,
     parse_host_and_port,
@@ -81,6 +83,9 @@ class Gateway:
 
             parse_host_and_port(self._listen.check)
             self.check = check_server.RevocationCheck(settings, broker, limits)
+        self._held_check: socket | None = None
+        if activation.has_socket():
+            self._held_check = adopt_tcp_listener(activation.DESCRIPTOR, self._listen.check)
 
     @property
     def version(self) -> str:
@@ -142,6 +147,8 @@ class Gateway:
         log(EventName.LISTENER_OPENED, listener=server.name, address=address, version=self.version)
 
     def _bind_socket(self, address: str) -> socket:
+        if self._held_check is not None and address == self._listen.check:
+            return self._held_check
         try:
             return open_tcp_listener(address, self._limits.backlog)
         except OSError as error:

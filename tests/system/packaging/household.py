@@ -48,7 +48,7 @@ class Household(Home):
         super().__init__(directory, stack)
         self.clock = ShiftedClock(directory)
         self.on, self.faults = set(SERVICES), []
-        self._event, self._starting, self._has_crashed = "", set(), False
+        self._event, self._has_crashed = "", False
         self._visiting = {(name, way): threading.Lock() for name in SERVERS for way in PORTS}
 
     @property
@@ -131,27 +131,14 @@ class Household(Home):
             self.hosts[name].power_off()
 
     def switch_on(self, name):
-        with self._starting_node(name, "boots"):
-            super().switch_on(name)
-            self.on.add(name)
+        self.begin(f"{name} boots")
+        super().switch_on(name)
+        self.on.add(name)
 
     def upgrade(self, name, package):
         (self.hosts[name].files / "new.deb").write_bytes(package)
-        with self._starting_node(name, "is upgraded"):
-            self.sh(name, "dpkg --force-unsafe-io --install /new.deb; rm /new.deb")
-
-    @contextmanager
-    def _starting_node(self, name, event):
-        self.begin(f"{name} {event}")
-        self._starting.add(name)
-        yield
-        if name in SERVERS:
-            eventually(lambda: not self._is_between_runs(name), within_s=90)
-        self._starting.remove(name)
-
-    def _is_between_runs(self, name):
-        """Return whether a boot or an upgrade has the node's local port closed right now."""
-        return name in self._starting and not self.sh(name, "ss -Hltn sport = :7649").strip()
+        self.begin(f"{name} is upgraded")
+        self.sh(name, "dpkg --force-unsafe-io --install /new.deb; rm /new.deb")
 
     @contextmanager
     def _between_visits(self):
@@ -220,7 +207,7 @@ class Household(Home):
         return outcomes
 
     def _judge_visit(self, server, way):
-        was_closed, started_ms = self._is_between_runs(server), boottime_ms()
+        started_ms = boottime_ms()
         answer = self.visit(server, way)
         took_s = (boottime_ms() - started_ms) / 1000
         text = f"{server} {way} answered {answer} in {took_s:.0f} s ({self._event})"
@@ -228,12 +215,8 @@ class Household(Home):
             if took_s >= SLOW_VISIT_S:
                 self.log(f"slow: {text}")
             return "admitted"
-        if way != "crl" and (was_closed or self._is_between_runs(server)):
-            excuse = "own node not listening"
-        elif way == "ocsp" and self._has_crashed:
-            excuse = "possible partition"
-        else:
-            self.record_fault(text)
-            return "refused"
-        self.log(f"{excuse}: {text}")
-        return excuse
+        if way == "ocsp" and self._has_crashed:
+            self.log(f"possible partition: {text}")
+            return "possible partition"
+        self.record_fault(text)
+        return "refused"

@@ -1,8 +1,7 @@
 """Ninety days in a home whose machines get switched off, and where nobody repairs anything.
 
-The phone visits every site every second throughout. Only two refusals are excused: by a site whose
-own node is not listening during its boot or upgrade, and by OCSP after the primary's crash, which
-the survivor cannot tell from a partition.
+The phone visits every site every second throughout. Only OCSP may refuse it, and only after the
+primary's crash, which the survivor cannot tell from a partition.
 
 A run is long, so it goes on after a fault and reports them all at the end.
 """

@@ -58,6 +58,22 @@ def open_tcp_listener(address: str, backlog: int, *, shared: bool = True) -> soc
     return listener
 
 
+def adopt_tcp_listener(descriptor: int, address: str) -> socket.socket | None:
+    """Return an inherited socket if it listens on `address`, which may be empty.
+
+    Otherwise the settings have changed, so close its port, also for the processes that share it.
+    """
+    listener = socket.socket(fileno=descriptor)
+    if listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+        if address and listener.getsockname()[:2] == parse_host_and_port(address):
+            _TCP_LISTENERS.add(listener)
+            return listener
+        with contextlib.suppress(OSError):  # another process was faster
+            listener.shutdown(socket.SHUT_RDWR)
+    listener.close()
+    return None
+
+
 def explain_listen_error(address: str, error: OSError, setting: str) -> UnavailableError:
     """Say why `address`, which comes from the named setting or option, cannot be opened."""
     reason, remedy = error.strerror or str(error), "stop the program that uses this port"

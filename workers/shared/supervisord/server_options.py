@@ -9,6 +9,7 @@ from supervisor.options import ServerOptions
 
 from broker.runtime import last_tick
 from broker.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
+from workers.shared import activation
 from workers.shared.supervisord import child, heap
 from workers.shared.supervisord.preload import PreloadedPrograms
 
@@ -31,6 +32,7 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         super().__init__()
         self._preloaded, self._interface = preloaded, RPCInterface(sharing)
         self._has_forked = self._is_preload_current = False
+        self._has_socket = activation.has_socket()
 
     def make_http_servers(self, supervisord: object) -> object:
         """Serve `RPCInterface` beside the configured interfaces."""
@@ -66,9 +68,18 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
+    def close_fd(self, fd: int) -> None:
+        """Keep systemd's socket open in a child, until `execve` knows which program it is."""
+        if not (self._has_socket and fd == activation.DESCRIPTOR):
+            super().close_fd(fd)
+
     def execve(self, filename: str, argv: list[str], env: dict[str, str]) -> None:
         """Run a preloaded program in this forked process, or fall back to exec."""
         module = child.parse_python_dash_m_module_name(filename, argv)
+        if self._has_socket and module == "workers.gateway":
+            env = {**env, "LISTEN_PID": str(os.getpid())}
+        elif self._has_socket:
+            os.close(activation.DESCRIPTOR)
         is_preloaded = self._is_preload_current and module in self._preloaded.programs
         if is_preloaded and child.has_same_python_env(env):
             if module != "broker":

@@ -14,12 +14,14 @@ import msgspec
 from broker.cli.commands.certificates.services import server_config, shared_port
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.service import check_socket, control
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.display import proxy_configs
-from broker.errors import ConflictError
+from broker.errors import ConflictError, MeshError
 from broker.host import listeners
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
@@ -114,6 +116,7 @@ def check(
         values = _choose_settings(ctx, listen, target.url if site else "") if enable else {}
         change = change_settings(ctx, values or {"listen.check": None, "check.sites": None})
         print_settings_change_notes(ctx, change)
+        _update_socket_unit(ctx)
         changed, is_starting = change.changed, change.reload is not None
     address = ctx.settings.listen.check
     is_serving = bool(address) and bool(
@@ -179,6 +182,19 @@ def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str
     if site and site not in ctx.settings.check.sites:
         values["check.sites"] = [*ctx.settings.check.sites, site]
     return values
+
+
+def _update_socket_unit(ctx: CLIContext) -> None:
+    """The check works without this unit, so a failure is not an error."""
+    address, unit = ctx.settings.listen.check, control.find_installed_systemd_unit(ctx.home)
+    if unit is None or not unit.system:
+        return
+    try:
+        with run_as_root_if_started_as_root() as is_root:
+            if is_root:
+                check_socket.update(unit, address)
+    except (MeshError, OSError) as error:
+        ctx.screen.print_note(f"cannot update {check_socket.get_file(unit)}: {error}")
 
 
 def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from broker.cli.node.supervisor import Supervisor
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.node.timer import DEFAULT_INTERVAL_S, record_timer_run_and_interval
 from broker.cli.options import DURATION, CommandGroup, pass_session
-from broker.cli.service import conversion, preflight, root_helper
+from broker.cli.service import check_socket, conversion, preflight, root_helper
 from broker.cli.service.control import find_installed_systemd_unit, get_systemd_unit_state
 from broker.cli.service.crontab import format_crontab_line
 from broker.cli.service.hook_problems import find_missing_program
@@ -138,6 +138,8 @@ def uninstall(ctx: CLIContext, *, purge: bool, mesh: str, dry_run: bool) -> int:
     if purge or unit.installed is not None:
         guard.require_disabled(ctx)
     steps = build_uninstall_steps(unit) if unit.installed is not None else []
+    if unit.installed is not None and (socket := check_socket.get_file(unit)).exists():
+        steps.append(UndoableStep(f"remove {socket}", lambda: check_socket.remove(unit)))
     if purge and ctx.home.exists():
         home.check_no_unrelated_files(ctx.home)
         rules = list_rule_files(unit.home) if unit.system else []
