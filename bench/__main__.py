@@ -45,6 +45,7 @@ BENCHMARKS = {
     "commands": command_cost.measure_command_cost,
     "deployments": deployments.measure_idle_cost_of_deployments,
     "timer": timer_member.measure_timer_member,
+    "failover_ratio": last_release.compare_failover,
     "failover": failover.measure_replication_and_failover,
     "renewing": renewal_latency.measure_renewal_latency,
     "growth": cost_by_mesh_size.measure_cost_by_mesh_size,

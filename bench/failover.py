@@ -75,6 +75,13 @@ def measure_replication_and_failover() -> list[BenchmarkResult]:
     ]
 
 
+def measure_outages_s(python: str) -> list[float]:
+    """Return the time from each crash to the next certificate, for the release in `python`."""
+    with running_three_node_mesh(python) as (atlas, birch, _cedar):
+        delays = _measure_failover_delay_in_probe_intervals(atlas, birch)
+    return [(GRACE_MS + ticks * TICK_MS) / 1000 for ticks in delays]
+
+
 def _measure_replication_lag_ms(primary: BenchNode, standby: BenchNode, number: int) -> float:
     """Return the time from a request until its change is durable on the standby."""
     writer, reader = primary.client(), standby.client()

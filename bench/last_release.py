@@ -1,12 +1,13 @@
-"""Compare idle cost and renewal rate with those of the last release, in one run."""
+"""Compare idle cost, renewal rate and failover time with those of the last release, in one run."""
 
 import contextlib
 import platform
 import statistics
+import sys
 import threading
 from collections.abc import Sequence
 
-from bench import baseline, copy_transfer
+from bench import baseline, copy_transfer, failover
 from bench.gateway_mtls_throughput import CONNECTIONS, open_member_connections
 from bench.https_load_generator import measure_requests_per_s
 from bench.loopback_nodes import PORTS, BenchNode, running_primary_and_member
@@ -34,6 +35,15 @@ def compare() -> list[BenchmarkResult]:
     ):
         copy_transfer.wait_for_first_copy(new[1])
         return [*_compare_idle_cost(new, old), *_compare_renewals(new[0], old[0])]
+
+
+def compare_failover() -> list[BenchmarkResult]:
+    """Run one mesh at a time, in the order new, old, old, new, so that a drift in load cancels."""
+    with baseline.install() as python:
+        new = failover.measure_outages_s(sys.executable)
+        old = failover.measure_outages_s(python) + failover.measure_outages_s(python)
+        new += failover.measure_outages_s(sys.executable)
+    return [_divide("failover", new, old, "s")]
 
 
 def _compare_idle_cost(new: Sequence[BenchNode], old: Sequence[BenchNode]) -> list[BenchmarkResult]:

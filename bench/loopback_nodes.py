@@ -124,10 +124,14 @@ def require_reply_type(reply: AnyReply, kind: type[T]) -> T:
 
 
 @contextlib.contextmanager
-def running_three_node_mesh() -> Iterator[tuple[BenchNode, BenchNode, BenchNode]]:
+def running_three_node_mesh(
+    python: str = sys.executable,
+) -> Iterator[tuple[BenchNode, BenchNode, BenchNode]]:
     """Create a mesh with atlas as primary, birch as standby and cedar as a member."""
     options = _build_setup_cli_options((*FAST_TIMERS, *SETTINGS))
     with _create_temporary_nodes("atlas", "birch", "cedar") as (atlas, birch, cedar):
+        for node in (atlas, birch, cedar):
+            node.python = python
         _create_mesh_and_start_node(atlas, options)
         for node in (birch, cedar):
             _join_and_start_node(atlas, node, options)
