@@ -18,6 +18,7 @@ from broker.runtime.metrics import MetricsRecorder
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, convert_reply_to_error
+from tests.support.workers.replication_wait import polling_without_delay
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.limits import HTTPServerLimits
 
@@ -103,7 +104,8 @@ def running_console(
     try:
         console = asyncio.run_coroutine_threadsafe(start(), loop).result(STOP_TIMEOUT_S)
         try:
-            yield console
+            with polling_without_delay():
+                yield console
         finally:
             asyncio.run_coroutine_threadsafe(console.close(), loop).result(STOP_TIMEOUT_S)
     finally:

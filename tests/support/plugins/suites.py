@@ -73,7 +73,10 @@ FIRST = {
         *("one_service", "everyday_events", "first_day", "recovery_runbook", "with_systemd"),
         *("docker", "failed_deployment", "standby_of_last_release"),
     ),
-    "long": ("revocation_report", "console_permissions", "cli_as_subprocess"),
+    "long": (
+        *("theft", "revocation_report", "shared_postgres_ledger", "cli_as_subprocess"),
+        *("console_permissions", "mesh_port", "enrollment_port", "enroll"),
+    ),
     "extended": ("dashboard_in_browser", "misbehaving_servers", "console_openapi_conformance"),
     "interop": ("revocation_check", "with_systemd", "with_openssh", "enforcement_report"),
     "processes": ("supervision", "seeded_fault_runs", "request_idempotency", "watchdog_supervised"),

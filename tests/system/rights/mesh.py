@@ -43,6 +43,7 @@ from broker.wire.replication import (
 from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
 from tests.support.mesh.in_process_broker import PASSPHRASE, InProcessBroker, make_csr
 from tests.support.mesh.mesh_params import create_mesh_params
+from tests.support.workers.replication_wait import polling_without_delay
 from tests.support.workers.server_harness import HTTPResponse
 from tests.system.rights.client import LOOPBACK, HTTPClient, make_unix_socket_connector, tls
 from tests.system.rights.node import Node, encode_private_key_pem
@@ -94,7 +95,7 @@ class Mesh:
         """Create a mesh in a temporary directory and start its primary."""
         with tempfile.TemporaryDirectory(prefix="cm-", dir="/tmp") as directory:
             mesh = cls(Path(directory))
-            with mesh.atlas.running():
+            with polling_without_delay(), mesh.atlas.running():
                 yield mesh
 
     def send_admin_request(self, method: str, path: str, body: Any = None) -> Any:
