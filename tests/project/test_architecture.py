@@ -129,9 +129,9 @@ def _find_python_command_lines(tree: ast.Module) -> Iterator[str]:
     """Yield the command lines in a module that start with `sys.executable`."""
     for node in ast.walk(tree):
         if isinstance(node, ast.List | ast.Tuple) and node.elts:
-            first, *rest = map(ast.unparse, node.elts)
-            if first == "sys.executable":
-                yield " ".join(rest)
+            first, *rest = node.elts
+            if _get_dotted_name(first) == "sys.executable":
+                yield " ".join(map(ast.unparse, rest))
 
 
 def test_supervisord_stops_listeners_then_workers_then_broker() -> None:
@@ -244,7 +244,8 @@ def _get_subsystem_for_expression(value: ast.expr) -> str | None:
 
 
 def _iter_imported_names(path: Path) -> Iterator[str]:
-    for node in ast.walk(_parse_module(path)):
+    # Caching these trees, which are used once, would slow down every garbage collection.
+    for node in ast.walk(ast.parse(path.read_bytes())):
         if isinstance(node, ast.ImportFrom):
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.Import):

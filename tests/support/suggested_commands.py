@@ -129,13 +129,14 @@ def _option_flags_by_name(params: Sequence[click.Parameter]) -> dict[str, bool]:
 
 
 def _find_commands_in_module(path: Path) -> Iterator[tuple[str, str]]:
-    tree = ast.parse(path.read_text(encoding="utf-8"))
-    docstrings = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
-    parts = {id(part) for node in ast.walk(tree) for part in _iter_string_operands(node)}
-    for node in ast.walk(tree):
+    nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    name = path.relative_to(ROOT)
+    docstrings = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
+    parts = {id(part) for node in nodes for part in _iter_string_operands(node)}
+    for node in nodes:
         if id(node) in docstrings or id(node) in parts:
             continue
-        location = f"{path.relative_to(ROOT)}:{getattr(node, 'lineno', 0)}"
+        location = f"{name}:{getattr(node, 'lineno', 0)}"
         if isinstance(node, ast.Call) and _is_command_builder(node.func) and node.args:
             yield location, _extract_first_clause(_get_string_literal_text(node.args[0]))
         for line in _get_string_literal_text(node).splitlines():
