@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.plugins import suites
+from tests.support.polling import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 
@@ -92,3 +93,17 @@ def test_failed_stage_fails_the_run_and_does_not_stop_the_next(tmp_path):
     assert re.search(
         r"bad +FAILED +\d+:\d\d\n +FAILED test_it\n.*bad.log\ngood +passed", done.stdout
     )
+
+
+@pytest.mark.parametrize("failing", ["reader", "writer", "neither"])
+def test_joined_stages_run_together_and_each_can_fail_the_run(tmp_path, failing):
+    os.mkfifo(tmp_path / "pipe")  # opening one end blocks until the other is open
+    (tmp_path / "Makefile").write_text(
+        f"reader:\n\ttimeout {PATIENCE_S} cat pipe && test $@ != {failing}\n"
+        f"writer:\n\ttimeout {PATIENCE_S} cp /dev/null pipe && test $@ != {failing}\n"
+    )
+    command = ("bash", ROOT / "contrib/stages.sh", "reader+writer")
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert (done.returncode == 0) is (failing == "neither")
+    passed = re.findall(r"(reader|writer) +passed", done.stdout)
+    assert set(passed) == {"reader", "writer"} - {failing}
