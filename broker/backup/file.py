@@ -8,6 +8,7 @@ directory.
 import hashlib
 import os
 import re
+import shutil
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
@@ -33,6 +34,7 @@ LEDGER, MEMBERSHIP, SETTINGS, AUTHORITY = "ledger.db", "membership.json", "certm
 ARCHIVE = "ledger.archive"
 """Archived journal rows. Absent from backups of new meshes and of earlier releases."""
 STAGED_PREFIX, STAGED_SUFFIX = ".", ".new"
+WORKDIR_PREFIX = "backup.new-"
 _ALLOWED_ENTRY_NAMES = re.compile(
     r"(?:ledger\.(?:db|archive)|membership\.json|certmesh\.toml"
     r"|ca(?:\.[\w-]{1,80})?/[a-z0-9_-][a-z0-9_.-]{0,63})\Z"
@@ -238,6 +240,14 @@ def format_filename_time(at: int) -> str:
 def get_backup_staging_path(final: Path) -> Path:
     """Return the temporary path used while the backup is being written."""
     return final.with_name(f"{STAGED_PREFIX}{final.name}{STAGED_SUFFIX}")
+
+
+def remove_interrupted_files(work_parent: Path, directory: Path) -> None:
+    """Remove files left by a killed backup process. Only one at a time uses these directories."""
+    for workdir in work_parent.glob(f"{WORKDIR_PREFIX}*"):
+        shutil.rmtree(workdir, ignore_errors=True)
+    for path in directory.glob(get_backup_staging_path(directory / "*.cmbackup").name):
+        path.unlink(missing_ok=True)
 
 
 def rename_staged_backup(staged: Path) -> Path:

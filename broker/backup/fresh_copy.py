@@ -40,6 +40,10 @@ ROWS_PER_CHECK = 2_000
 
 
 def load(backups: BackupState) -> None:
+    """Resume at the broker's start. This node may never write another copy, so clean up now."""
+    directory = backups.paths.data / DIRECTORY
+    with suppress(OSError):
+        file.remove_interrupted_files(directory, directory)
     if raw := backups.ledger.get_local_value(LOCAL_COPIES):
         backups.copies.saved = decode_untagged_struct(raw, SavedCopies)
 

@@ -26,6 +26,7 @@ from broker.backup.file import (
     LEDGER,
     MEMBERSHIP,
     SETTINGS,
+    WORKDIR_PREFIX,
     BackupParams,
     StagedBackup,
     check_body_digest,
@@ -34,6 +35,7 @@ from broker.backup.file import (
     format_filename_time,
     get_backup_staging_path,
     read_signed_trailer,
+    remove_interrupted_files,
     write_encrypted_backup_body,
     write_signed_trailer,
 )
@@ -57,7 +59,6 @@ from broker.wire.codec import encode_untagged_struct
 from broker.wire.node import Membership
 
 NICE_INCREMENT = 10
-WORKDIR_PREFIX = "backup.new-"
 
 
 def run_backup_command(settings: Settings, paths: Paths) -> int:
@@ -89,7 +90,7 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
     work_parent = Path(params.work_directory or paths.data)
     try:
         target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _remove_interrupted_files(work_parent, target.parent)
+        remove_interrupted_files(work_parent, target.parent)
         with _create_private_work_directory(work_parent) as workdir:
             return _write_backup(settings, paths, workdir, staged)
     except OSError as error:
@@ -246,11 +247,3 @@ def _create_private_work_directory(parent: Path) -> Iterator[Path]:
         yield workdir
     finally:
         shutil.rmtree(workdir, ignore_errors=True)
-
-
-def _remove_interrupted_files(work_parent: Path, directory: Path) -> None:
-    """Remove files left by a killed backup process. Only one at a time uses these directories."""
-    for workdir in work_parent.glob(f"{WORKDIR_PREFIX}*"):
-        shutil.rmtree(workdir, ignore_errors=True)
-    for path in directory.glob(get_backup_staging_path(directory / "*.cmbackup").name):
-        path.unlink(missing_ok=True)

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from broker import errors
 from broker.backup import fresh_copy, keepers, offers
+from broker.backup.file import WORKDIR_PREFIX
 from broker.backup.logic import Urgency
 from broker.clock import boottime_ms, wall_clock_s
 from broker.display import backup_copies
-from broker.oneshot.backup import WORKDIR_PREFIX
 from broker.oneshot.destroy import destroy_mesh
 from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import DestroyParams
@@ -368,6 +368,15 @@ def test_backup_can_be_created_while_a_copy_is_written(mesh):
     add_device(mesh)
     mesh.wait_for_copies()
     assert in_use.exists()
+
+
+def test_start_removes_what_an_interrupted_copy_left(mesh):
+    atlas = mesh["atlas"].broker
+    offered = Path(get_offered(atlas).path)
+    offered.with_name(f"{WORKDIR_PREFIX}copy").mkdir()
+    offered.with_name(f".{offered.name}.new").touch()
+    fresh_copy.load(atlas.subsystems.backups)
+    assert list(offered.parent.iterdir()) == [offered]
 
 
 def test_copy_is_replaced_once_its_rows_are_merged(mesh):

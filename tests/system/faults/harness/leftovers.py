@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from broker.backup import fresh_copy
 from tests.support.polling import eventually
 from tests.system.faults.harness.mesh import ProxiedNode, SupervisedMesh
 
@@ -67,6 +68,9 @@ def _belongs_to_node(pid: int, node: ProxiedNode) -> bool:
 
 
 def _find_temporary_files(node: ProxiedNode) -> Iterator[str]:
+    is_copying = any("broker backup" in line for line in node.processes().values())
     for path in node.home.rglob("*"):
+        if is_copying and path.is_relative_to(node.home / fresh_copy.DIRECTORY):
+            continue
         if STAGED.fullmatch(path.name):
             yield f"{path.relative_to(node.home)} is a leftover temporary file"
