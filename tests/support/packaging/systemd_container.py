@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import node_logs
-from tests.support.polling import eventually
+from tests.support.polling import TIME_SCALE, eventually
 
 DISK_SCRIPT = """
 set -e
@@ -155,7 +155,7 @@ class SystemdContainer:
         """Run a command as root in the container."""
         line = [*self._enter, "env", "-i", "--chdir=/", f"PATH={PATH}", "HOME=/root", *argv]
         done = subprocess.run(
-            line, input=given, capture_output=True, check=False, timeout=timeout_s
+            line, input=given, capture_output=True, check=False, timeout=timeout_s * TIME_SCALE
         )
         stdout, stderr = done.stdout.decode(), done.stderr.decode()
         return subprocess.CompletedProcess(argv, done.returncode, stdout, stderr)

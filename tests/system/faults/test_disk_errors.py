@@ -104,6 +104,7 @@ def test_disk_fault_fails_only_writes_and_broker_recovers_without_restart(
     with start_broker_with_console_client(shared_disk_harness, broker_home) as caller:
         first, pid = ask(caller, make_invite_request()), shared_disk_harness.nursery.pid
         assert isinstance(first, InviteView)
+        ask(caller, ListMembers())  # if reads fail, only cached pages can be served
         shared_disk_harness.disk.set(0, fault.rule(broker_home))
         for _ in range(3):
             _assert_storage_error(ask(caller, make_invite_request()), broker_home)
