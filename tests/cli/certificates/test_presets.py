@@ -357,3 +357,55 @@ def test_steps_are_the_lines_to_paste_and_then_a_renewal(instruct, tmp_path, cap
     assert out == f"listen 443 ssl;\n{steps.settings}"
     assert err.endswith("cert renew web\n")
     assert ("old.conf" in err) == verbose
+
+
+CADDY_TOPICS = {"client certificates", "copy", "reverse_proxy"}
+
+
+@pytest.mark.parametrize(
+    ("site", "topics"),
+    [
+        (":80 {\n file_server\n}", {"reverse_proxy"}),
+        ('{\n debug\n}\nwiki.lan {\n respond "a } b"\n}\nold.lan {\n tls {\n }\n}', set()),
+        ("https://Wiki.lan:443 {\n tls a b {\n client_auth {\n }\n }\n}", {"client certificates"}),
+        ("old.lan,\nwiki.lan {\n tls internal\n}", {"copy"}),
+        ("wiki.lan {\n import secure\n}", {"client certificates"}),
+        ("import sites/*", CADDY_TOPICS),
+        ("*.lan {\n}", CADDY_TOPICS),
+        (":443 {\n}", CADDY_TOPICS),
+        ("{$SITE} {\n}", CADDY_TOPICS),
+        ("http://wiki.lan {\n}", CADDY_TOPICS),
+        ("wiki.lan\ntls {\n client_auth {\n }\n}", CADDY_TOPICS),
+        (None, CADDY_TOPICS),
+    ],
+)
+def test_caddy_advice_fits_the_site(instruct, site, topics):
+    advice = instruct("caddy", site).advice
+    assert {topic for topic in CADDY_TOPICS if topic in advice} == topics
+
+
+ROUTER = "http:\n  routers:\n    wiki:\n      rule: Host(`wiki.lan`)\n"
+TRAEFIK_TOPICS = {"merge", "any certificate", "certResolver", "plain HTTP"}
+
+
+@pytest.mark.parametrize(
+    ("text", "topics"),
+    [
+        (ROUTER + "      tls: {}\n    old:\n      tls: {certResolver: le}", set()),
+        (ROUTER + "    old:\n      tls: {}", {"plain HTTP"}),
+        (ROUTER + "\n      tls:\n        certResolver: le", {"certResolver"}),
+        (
+            ROUTER + "      tls: {}\ntls:\n  certificates:\n  - certFile: a",
+            {"merge", "any certificate"},
+        ),
+        (ROUTER + "      <<: *shared", {"certResolver", "plain HTTP"}),
+        ("providers:\n  docker: {}", {"certResolver", "plain HTTP"}),
+        (None, TRAEFIK_TOPICS),
+    ],
+)
+def test_traefik_advice_fits_the_router(tmp_path, text, topics):
+    if text:
+        (tmp_path / "sites.yml").write_text(text)
+    preset = replace(presets.load("debian")["traefik"], config_dir=str(tmp_path))
+    advice = preset.build_instructions(ServiceCertificateConfig("web"), ["wiki.lan"]).advice
+    assert {topic for topic in TRAEFIK_TOPICS if topic in advice} == topics

@@ -8,12 +8,12 @@ import shutil
 from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import click
 import msgspec
 
-from broker.cli.commands.certificates.services import server_config, virtual_hosts
+from broker.cli.commands.certificates.services import proxy_advice, server_config, virtual_hosts
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.deploy import units
 from broker.deploy.service import ServiceCertificateConfig
@@ -70,6 +70,8 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     former_directory: str = ""
     syntax: virtual_hosts.Syntax | None = None
     sample_file: str = ""
+    proxy: Literal["caddy", "traefik"] | None = None
+    advice: dict[str, str] = {}
 
     def fill_in(self, options: dict[str, Any]) -> None:
         """Set the options of `cert add` that were not given. A COMMAND replaces the reload."""
@@ -132,11 +134,13 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "port": port,
             "name": next(filter(is_dns_name, dns_names), config.label),
             "names": " ".join(dns_names),
+            "addresses": ", ".join(f"{name}:{port}" for name in dns_names),
             "ipv6": self.ipv6.format(port=port) if listeners.has_ipv6_loopback() else "",
         }
         if not self.setup:
             settings = self.settings.format(**values)
-            return Instructions(self.where.format(**values), settings=settings)
+            where = self._choose_advice(dns_names, port)
+            return Instructions(where.format(**values), settings=settings)
         if self.config_file and (conflict := self._find_conflict(config, dns_names, port)):
             where, site_lines = self._plan_edit(dns_names, port, endpoints)
             settings = self.settings.format(**values)
@@ -153,6 +157,15 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return Instructions(
             f"Paste these lines into {shell}. {self.effect.format(**values)}", setup, settings
         )
+
+    def _choose_advice(self, names: Sequence[str], port: int) -> str:
+        if self.proxy == "caddy":
+            keys = proxy_advice.choose_for_caddy(Path(self.config_file), names, port)
+        elif self.proxy == "traefik":
+            keys = proxy_advice.choose_for_traefik(Path(self.config_dir), names)
+        else:
+            return self.where
+        return " ".join(self.advice[key] for key in keys)
 
     def _plan_edit(
         self, names: Sequence[str], port: int, endpoints: Sequence[str]
@@ -175,7 +188,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.syntax == "nginx":
             lines = "".join(f"listen {one} ssl;\n" for one in endpoints) + lines
             if not files or server_config.locate(files, _NGINX_SPECIFIC_ADDRESS):
-                advice.append("Listen only at addresses where this site should be reachable.")
+                advice.insert(0, "Listen only at addresses where this site should be reachable.")
         if self._may_have_site(port) and not virtual_hosts.has_explicit_default(sites):
             advice.insert(0, self.keep_default)
         return " ".join(advice), lines
