@@ -78,6 +78,7 @@ def create_guest_eab_credentials(
         created=created,
         door=_build_acme_endpoint_view(acme),
         below=guest.below,
+        allows_wildcards=acme.node.require_key_holder_role().policy.wildcards,
     )
 
 

@@ -65,7 +65,7 @@ def get_guest(
     guests: GuestState, _batch: Batch, caller: Caller, request: wire.GetGuest
 ) -> wire.GuestView:
     """Return an active or revoked guest with its certificates and ACME clients."""
-    guests.node.require_key_holder_role()
+    mesh = guests.node.require_key_holder_role()
     guest = lookup.find(guests.ledger, request.label)
     if guest is None:
         raise _build_guest_not_found_error(guests, request.label)
@@ -90,6 +90,7 @@ def get_guest(
         probes=describe_guest_probe_statuses(guests, guest, caller.now),
         restored_at=gaps.find_open(guests.ledger).restored_at,
         follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
+        allows_wildcards=mesh.policy.wildcards,
     )
 
 

@@ -355,3 +355,4 @@ class GuestEABCredentials(RedactedRepr, Reply, frozen=True, tag="guest-invitatio
     created: bool
     door: ACMEEndpointsView
     below: tuple[Text, ...] = ()
+    allows_wildcards: bool = False

@@ -151,6 +151,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     probes: tuple[GuestProbe, ...] = ()
     restored_at: UnixSeconds | None = None
     follows_policy: bool = False
+    allows_wildcards: bool = False
 
 
 @endpoint(

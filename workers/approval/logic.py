@@ -4,6 +4,7 @@ Values from a joining host must pass through `sanitize_text` before they are pri
 cannot inject terminal control sequences.
 """
 
+from broker.display import wildcards
 from broker.text import replace_unprintable, truncate
 from broker.wire.approval import SERVICE_METHOD
 from broker.wire.work import ApprovalResult, RequestApproval
@@ -40,6 +41,7 @@ def describe_join_request(item: RequestApproval) -> str:
             ("words", "  ".join(item.words)),
         ]
     rows.append(("note", item.note or "none"))
+    rows.extend(("warning", problem.text) for problem in wildcards.list_problems(item.sans))
     lines = [f"  {name:<11}{sanitize_text(value, VALUE_LENGTH_MAX)}" for name, value in rows]
     return "\n".join(["", title, *lines, ""])
 

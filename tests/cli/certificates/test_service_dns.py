@@ -4,9 +4,11 @@ import json
 import threading
 
 import pytest
+from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.commands.certificates.services.certs import ServiceFiles
+from broker.cli.commands.guests import guest
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.node import service_dns
 from broker.display.dns_records import Record, build_snippets
@@ -14,6 +16,7 @@ from broker.errors import NotPrimaryError
 from broker.host import resolver, service_files
 from broker.runtime.exit_codes import Exit
 from broker.wire.console_api import DashboardLoginLink
+from broker.wire.guests import GuestCertificate
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 WIKI, HOST, OTHER = "wiki.home.internal", "192.0.2.11", "192.0.2.12"
@@ -136,6 +139,40 @@ def test_wildcard_that_browsers_reject_gets_a_warning(certmesh, home, command, n
     certmesh("ca", "policy", "set", "wildcards=yes", "--yes")
     result = certmesh(*command.replace("tv.pem", f"{home}/tv.pem").split(), name, "--json")
     assert (result.status, "name.wildcard_rejected" in result.out) == (Exit.OK, warns)
+
+
+@pytest.mark.parametrize("command", ["invite", "names", "grant"])
+@pytest.mark.usefixtures("real_broker")
+def test_domain_gets_a_warning_only_if_it_allows_the_rejected_wildcard(certmesh, command):
+    def warns(*words):
+        result = certmesh("device", *words, "--json")
+        assert result.status == Exit.OK
+        return "name.wildcard_rejected" in result.out
+
+    assert not warns("invite", "tv", "--below", "home.arpa")
+    certmesh("ca", "policy", "set", "wildcards=yes", "--yes")
+    assert not warns("invite", "proxy", "--below", "apps.home.arpa")
+    assert warns(command, "proxy", "--below", "*.Home.arpa")
+    assert not warns("show", "proxy")
+
+
+@pytest.mark.parametrize(
+    ("state", "not_after", "warns"),
+    [("active", 2**32, True), ("active", 2, False), ("revoked", 2**32, False)],
+)
+@pytest.mark.usefixtures("real_broker")
+def test_device_shows_a_rejected_wildcard_that_it_ordered(
+    certmesh, monkeypatch, state, not_after, warns
+):
+    certmesh("device", "invite", "proxy", "--below", "home.arpa")
+    ordered = (GuestCertificate("0a", ("*.home.arpa",), 1, not_after, state, "acme"),)
+    show = guest._print_guest
+    monkeypatch.setattr(
+        guest,
+        "_print_guest",
+        lambda ctx, view, command: show(ctx, replace(view, certificates=ordered), command),
+    )
+    assert ("name.wildcard_rejected" in certmesh("device", "show", "proxy", "--json").out) == warns
 
 
 @pytest.mark.parametrize(

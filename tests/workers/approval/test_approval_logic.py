@@ -134,3 +134,9 @@ def test_root_and_service_accounts_count_as_shared_unix_accounts(
     uid: int, shell: str, *, shared: bool
 ) -> None:
     assert is_system_or_nologin_account(uid, shell) is shared
+
+
+@pytest.mark.parametrize(("name", "warns"), [("*.home.arpa", True), ("*.lab.home.arpa", False)])
+def test_prompt_offers_a_wildcard_that_browsers_accept(name: str, *, warns: bool) -> None:
+    text = describe_join_request(msgspec.structs.replace(ITEM, sans=(name,)))
+    assert ("*.apps.home.arpa" in text) == warns

@@ -8,12 +8,15 @@ from urllib.parse import urlencode
 
 import pytest
 
+from broker.wire.approval import JoinApprovalRequest
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
+from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.tokens import CreateToken, TokenView
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
 from workers.console.dashboard_auth import hash_token
+from workers.console.site.render import TemplateRenderer
 
 pytestmark = pytest.mark.long
 END_ANNA = "/access/end?name=anna&report=person"
@@ -93,3 +96,40 @@ def test_revocations_lead_to_a_report_that_lists_access_only_for_admins(
     page = fetch(site, reader, "/guests/anna?report=device&name=anna")
     assert "reach-key_holders" in page
     assert "token revoke" not in page
+
+
+def test_pages_say_which_wildcard_browsers_reject(site: PermanentDashboard, monkeypatch) -> None:
+    admin, render, waiting = site.grant("alice", "admin"), TemplateRenderer.render, []
+    site.broker.ask(Service.CONSOLE, SetPolicy(PolicyPatch(wildcards=True), "ann"), PolicyView)
+
+    def render_with_request(self, template, content, *status):
+        extra = {"waiting": waiting} if template == "approvals.html" else {}
+        return render(self, template, {**content, **extra}, *status)
+
+    monkeypatch.setattr(TemplateRenderer, "render", render_with_request)
+    for label, domain, warns in (("a", "lab.home.arpa", False), ("b", "home.arpa", True)):
+        names = (f"*.{domain}",)
+        waiting[:] = [
+            JoinApprovalRequest(
+                "0a",
+                label,
+                names,
+                "",
+                "acme",
+                "0b",
+                (),
+                requested_at=1,
+                expires_at=2,
+                state="pending",
+            )
+        ]
+        pages = {
+            "approvals": fetch(site, admin, "/approvals"),
+            "acme": fetch(site, admin, "/issue", way="acme", label=f"p{label}", below=domain),
+            "invite": fetch(site, admin, "/invites", 201, host=f"h{label}", sans=names),
+        }
+        request = IssueGuestCertificate(label, make_csr(label), names, operator="ann")
+        site.broker.ask(Service.CONSOLE, request, GuestCertificateIssued)
+        pages["device"] = fetch(site, admin, f"/guests/{label}")
+        warned = {name for name, page in pages.items() if "*.apps.home.arpa" in page}
+        assert warned == (set(pages) if warns else set())

@@ -378,7 +378,15 @@ def _fetch_state_word(ctx: CLIContext, entry: GuestListEntry, now: int) -> str:
     return "unknown"
 
 
-def _print_guest(ctx: CLIContext, view: GuestView, command: str, **fields: bool) -> None:
+def _print_guest(
+    ctx: CLIContext,
+    view: GuestView,
+    command: str,
+    new_domains: tuple[str, ...] = (),
+    **fields: bool,
+) -> None:
+    problems = wildcards.check_guest(view, wall_clock_s(), has_new_domains=bool(new_domains))
+    ctx.screen.report_all(problems)
     if ctx.json:
         ctx.screen.print_json(command, to_json_value(view) | fields)
         return
@@ -466,8 +474,9 @@ def names(
     changed = ctx.unless_done(
         lambda: api.call(ChangeGuestNames(label, add, remove, below=domains, share=share))
     )
-    ctx.screen.report_all(wildcards.list_problems(changed.guest.names if changed else ()))
-    _print_guest(ctx, changed or api.call(GetGuest(label)), "guest-names", changed=bool(changed))
+    _print_guest(
+        ctx, changed or api.call(GetGuest(label)), "guest-names", domains, changed=bool(changed)
+    )
     if add and changed and not ctx.json:
         ctx.screen.print_note("the new names will be included in the next certificate")
     return Exit.OK
@@ -506,8 +515,9 @@ def grant(
         view = ctx.unless_done(
             lambda: api.call(ChangeGuestNames(label, names, below=domains, share=share))
         )
-        ctx.screen.report_all(wildcards.list_problems(view.guest.names if view else ()))
-        _print_guest(ctx, view or api.call(GetGuest(label)), "guest-grant", changed=bool(view))
+        _print_guest(
+            ctx, view or api.call(GetGuest(label)), "guest-grant", domains, changed=bool(view)
+        )
         return
     if domains:
         raise click.UsageError(
@@ -519,7 +529,6 @@ def grant(
     before = service_grants.find(api, label, host) if ctx.json else None
     view = api.call(request)
     changed = before is None or before.lifetime_s != view.guest.lifetime_s
-    ctx.screen.report_all(wildcards.list_problems(view.guest.names))
     _print_guest(ctx, view, "guest-grant", changed=changed)
     if not ctx.json:
         print_step_after_grant(ctx, get_service_name(label), host)

@@ -89,7 +89,7 @@ def invite(
     if client is not None and paths:
         content = acme_client_configs.render_client_file(client, setup).encode()
         write_certificate_output_files(paths, [OutputFile("", content, is_secret=True)])
-    ctx.screen.report_all(wildcards.list_problems(invitation.names))
+    ctx.screen.report_all(wildcards.check_credentials(invitation))
     finish = partial(add_or_suggest_probes, ctx, label, probes, invitation.names, "unverified")
     if ctx.json:
         payload = to_json_value(invitation) | {"directory": address.directory_url}
