@@ -22,7 +22,7 @@ from broker.core.handler import handler
 from broker.display.duration import format_age, format_duration_floor
 from broker.errors import NotFoundError
 from broker.health import hosts, removal
-from broker.node import absence, duties, presence
+from broker.node import absence, duties, presence, standby_levels
 from broker.node.deployments import find_objections, list_watched_members
 from broker.node.state import NodeState
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
@@ -30,6 +30,7 @@ from broker.roster.state import RosterState
 from broker.text import TEXT_LENGTH_MAX, truncate
 from broker.units import UnixSeconds
 from broker.wire import deployments
+from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
 from broker.wire.ssh_trust import SSHHostReport
@@ -188,14 +189,23 @@ def list_services(
     granted = node.ledger.list_guests_owned_by_member(member_id) if reports else ()
     names = {guest.service: guest.names for guest in granted}
     new = row.new_since if row else {}
+    can_edit = bool(reports) and _has_cert_edit(node, member_id)
     entries = (
         replace(
-            _describe_service(host, reports[label], now, is_new=label in new),
+            _describe_service(host, reports[label], now, is_new=label in new, can_edit=can_edit),
             names=names.get(label, ()),
         )
         for label in sorted(reports)
     )
     return [_apply_objections(node, member_id, entry, now) for entry in entries]
+
+
+def _has_cert_edit(node: NodeState, member_id: str) -> bool:
+    """Return whether a member runs a release after 0.4.0."""
+    if node.membership is not None and node.membership.member_id == member_id:
+        return True
+    member = node.ledger.member(member_id)
+    return member is None or standby_levels.get_member_level(node, member) > ROOT_KEY_LEVEL
 
 
 def _apply_objections(
@@ -303,14 +313,19 @@ def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
 
 
 def _describe_service(
-    host: str, report: deployments.DeploymentReport, now: UnixSeconds, *, is_new: bool
+    host: str,
+    report: deployments.DeploymentReport,
+    now: UnixSeconds,
+    *,
+    is_new: bool,
+    can_edit: bool,
 ) -> deployments.Deployment:
     is_expired = report.not_after is not None and report.not_after <= now
     state: deployments.DeploymentState = (
         "expired" if is_expired else deployments.judge_report(report)
     )
     problem = _describe_service_problem(report, now)
-    hint = _suggest_service_remedy(host, report, state, is_new=is_new)
+    hint = _suggest_service_remedy(host, report, state, is_new=is_new, can_edit=can_edit)
     return deployments.Deployment(
         host=host,
         kind="service",
@@ -335,18 +350,22 @@ def _suggest_service_remedy(
     state: deployments.DeploymentState,
     *,
     is_new: bool,
+    can_edit: bool,
 ) -> str:
     label = shlex.quote(report.label)
     renewal = f"certmesh cert renew {label}"
+    edit = (
+        f"certmesh cert edit {label}" if can_edit else f"certmesh cert add {label} ALL_ITS_OPTIONS"
+    )
     if state == "expired":
         return f"{renewal}, on {host}"
     if is_new and report.step == "probe":
         return (
             f"configure and reload the server on {host}; to try again and see what it lacks: "
-            f"certmesh cert edit {label}, on {host}"
+            f"{edit}, on {host}"
         )
     if report.fails_crl_test:
-        return _suggest_crl_remedy(host, report)
+        return _suggest_crl_remedy(host, report, edit)
     if state == "stale":
         files = report.place or "the service's files"
         return f"on {host}, check that each name has a site that reads {files}, then run {renewal}"
@@ -355,13 +374,12 @@ def _suggest_service_remedy(
     if deployments.is_service_down(report):
         return (
             f"start it on {host}, or look in its log if it is running; if its port has changed, "
-            f"run certmesh cert edit {label} --probe PORT, on {host}"
+            f"run {edit} --probe PORT, on {host}"
         )
     return f"certmesh cert list, on {host}"
 
 
-def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport) -> str:
-    edit = f"certmesh cert edit {shlex.quote(report.label)}"
+def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
     if not report.probes:
         return f"on {host}, run {edit} --probe PORT, or {edit} --reset-crl-test PORT"
     return (

@@ -762,3 +762,12 @@ def test_removing_the_probe_announces_no_recovery(mesh) -> None:
     for state in (deployed, fail(deployed, "probe"), replace(deployed, state="installed")):
         report(mesh, state)
     assert len(list_notified_events(mesh["atlas"])) == 1
+
+
+@pytest.mark.parametrize(("level", "command"), [(5, "cert add wiki"), (6, "cert edit wiki")])
+def test_remedy_is_a_command_that_the_host_has(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch, level: int, command: str
+) -> None:
+    monkeypatch.setattr("broker.roster.heartbeat.CURRENT_LEVEL", level)
+    report(mesh, fail(issue(mesh), "probe"))
+    assert command in list_warnings(mesh["atlas"])[0]
