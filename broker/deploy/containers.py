@@ -8,6 +8,7 @@ import contextlib
 import os
 import re
 import select
+import shlex
 from datetime import datetime
 from pathlib import Path
 
@@ -262,8 +263,8 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
         needs_restart = not destination.command or before.state.status != "running"
         if needs_restart and (unit := find_unit(before)):
             detail = f"did not restart the container {name}, because {unit} now manages it"
-            advice = f"repeat sudo certmesh cert add {request.label}, and"
-            return DeployResult("reload", f"{detail}; {advice} {advise(engine, before, unit)}")
+            advice = _suggest_edit(engine, before, unit, request.label)
+            return DeployResult("reload", f"{detail}; {advice}")
         touched = (name,)
         if needs_restart:
             _restart_with_network_users(engine, before, destination.timeout_ms)
@@ -277,6 +278,13 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
                 broken = ()
         return DeployResult("reload", detail, reloaded=touched, broken=broken)
     return DeployResult(reloaded=touched)
+
+
+def _suggest_edit(engine: str, container: Container, unit: str, label: str) -> str:
+    edit = f"sudo certmesh cert edit {label}"
+    if list_network_users(engine, container):
+        return f"other containers share its network, so reload it instead: {edit} -- COMMAND"
+    return f"run {edit} --restart {shlex.quote(unit)}"
 
 
 def advise(engine: str, container: Container, unit: str) -> str:

@@ -68,7 +68,8 @@ def read_description(descriptions: Path, label: str) -> Destination:
         return decode_json(raw, Destination)
     except (OSError, MalformedMessageError):
         raise MalformedMessageError(
-            f"{file} is missing or damaged; repeat sudo certmesh cert add {label} with its options"
+            f"{file} is missing or damaged; check and run the line that this prints: "
+            f"sudo certmesh cert show {label}"
         ) from None
 
 

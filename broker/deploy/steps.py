@@ -1,6 +1,7 @@
 """Copy a service's files and reload it. The node and the root helper both run this."""
 
 import errno
+import shlex
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -28,7 +29,7 @@ def run(destination: Destination, request: DeployRequest, password_backup: Path)
         elif directory and (changed := _compare(destination, request, password_backup)):
             return DeployResult("copy", f"{directory} lacks the current {', '.join(changed)}")
     except (OSError, LookupError, ValueError) as error:
-        reason = _explain(error, request.label)
+        reason = _explain(error, request.label, directory)
         return DeployResult("copy", f"cannot copy the files to {directory}: {reason}")
     result = _reload(destination, request) if request.reload and pems else DeployResult()
     return replace(result, kept_foreign_ca=is_foreign)
@@ -73,10 +74,10 @@ def _compare(destination: Destination, request: DeployRequest, password_backup: 
     return changed
 
 
-def _explain(error: Exception, label: str) -> str:
+def _explain(error: Exception, label: str, directory: str) -> str:
     if not isinstance(error, OSError) or not error.strerror:
         return str(error)
     if error.errno in {errno.ENOENT, errno.EROFS, errno.EACCES}:
-        repeat = f"repeat sudo certmesh cert add {label} with its options"
-        return f"{error.strerror}; repair the directory, or {repeat}"
+        edit = f"sudo certmesh cert edit {label} --to {shlex.quote(directory)}"
+        return f"{error.strerror}; repair the directory, or run {edit}"
     return error.strerror

@@ -35,8 +35,8 @@ def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
             destinations[config.label] = replace(config.destination, owner=config.owner or "root")
             config = replace(config, helper=helper.socket)
         elif config.place and not config.helper and not Path(config.place).is_relative_to(ctx.home):
-            repeat = f"sudo {ctx.format_command(f'cert add {config.label}')}"
-            hint = f"start the node, and repeat {repeat} with its options"
+            show = ctx.format_command(f"cert show {config.label}")
+            hint = f"start the node, and run with sudo the line that this prints: {show}"
             yield Obstacle(item, f"the unit may not write to {config.place}", hint)
         command = conversion.strip_sudo(config.command) if config.command else ()
         if command and move.from_root and polkit.is_grantable(command):
@@ -56,13 +56,14 @@ def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
 def _find_command_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstacle | None:
     ctx, item = move.ctx, f"service {config.label}"
     user = config.run_as or ctx.settings.node.hook_user
-    repeat = f"repeat {ctx.format_command(f'cert add {config.label}')}"
+    edit = ctx.format_command(f"cert edit {config.label}")
+    reload = f"run sudo {edit} --unset command --reload UNIT"
     hook = HookSettings(config.label, config.command)
     if move.from_root and user not in {"", "nobody", ACCOUNT} and not move.unprivileged_hooks:
-        hint = f"{conversion.UNPRIVILEGED_ADVICE} {repeat} with --reload UNIT and no command"
+        hint = f"{conversion.UNPRIVILEGED_ADVICE} {reload}"
         return Obstacle(item, f"its command runs as {user}", hint)
     if problem := conversion.find_program_problem(move, hook):
-        hint = f"{repeat} with --reload UNIT, or with a program in /usr/local/bin that all may run"
+        hint = f"{reload}, or give a program that all may run: {edit} -- /usr/local/bin/PROGRAM"
         return Obstacle(item, problem.reason, hint)
     return None
 

@@ -129,7 +129,8 @@ def test_advice_does_not_restart_only_the_owner_of_a_shared_network(monkeypatch)
 def test_container_that_a_unit_has_taken_over_is_not_restarted(harness, engine, monkeypatch):
     harness.add(restart=True, **engine.options)
     monkeypatch.setattr(containers, "find_unit", lambda _: "stack.service")
-    assert "--restart stack.service" in harness.add(restart=True, renew=True, **engine.options)
+    remedy = "cert edit wiki --restart stack.service"
+    assert remedy in harness.add(restart=True, renew=True, **engine.options)
     assert engine.calls == ["restart"]
 
 

@@ -41,7 +41,7 @@ def send(
     except (FileNotFoundError, ConnectionRefusedError, PermissionError) as error:
         problem = (
             f"cannot connect to the root helper: {error.strerror}; run sudo systemctl enable --now "
-            f"{name}.socket, or repeat sudo certmesh cert add {request.label} with its options"
+            f"{name}.socket, or the line that this prints: sudo certmesh cert show {request.label}"
         )
     except (OSError, MalformedMessageError):
         problem = f"the root helper did not answer; see journalctl -u '{name}@*'"
