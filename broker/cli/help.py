@@ -5,6 +5,7 @@ The tables are keyed by the words after `certmesh`. A test checks them against t
 
 import difflib
 import inspect
+import re
 from collections.abc import Mapping, Sequence
 
 import click
@@ -60,7 +61,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "cert add": (
         "cert add wiki --name wiki.home.arpa --for nginx",
         "cert add ha --name ha.home.arpa --container ha --probe 8123",
-        "cert add app --name app.home.arpa --to /etc/ssl/app --user app --reload app --probe 8443",
+        "cert add app --name app.home.arpa --user app --reload app --probe 8443",
     ),
     "cert edit": (
         "cert edit wiki --add-name docs.home.arpa",
@@ -145,6 +146,7 @@ GUESSED_COMMANDS: Mapping[str, str] = {
     "standby add": "use certmesh standby nominate",
 }
 """Advice for commands that people try but that do not exist."""
+EXAMPLE_COLUMNS_MAX = 80
 TYPO_SIMILARITY_MIN = 0.75
 """Stricter than click, which takes `revoke` for a misspelling of `remove`."""
 
@@ -165,11 +167,22 @@ def get_command_words(ctx: click.Context) -> str:
 
 
 def write_examples(ctx: click.Context, formatter: click.HelpFormatter) -> None:
-    """Write the command's examples. They are never wrapped, so that they can be copied."""
+    """Write the command's examples. Long ones continue as in a shell, so they can be pasted."""
     if examples := EXAMPLES.get(get_command_words(ctx)):
         with formatter.section("Examples" if len(examples) > 1 else "Example"):
             for example in examples:
-                formatter.write(f"{'':{formatter.current_indent}}certmesh {example}\n")
+                formatter.write(_wrap_example(example, " " * formatter.current_indent) + "\n")
+
+
+def _wrap_example(example: str, indent: str) -> str:
+    command, *options = re.split(r" (?=-)", example)
+    lines = [f"{indent}certmesh {command}"]
+    for option in options:
+        if len(f"{lines[-1]} {option} \\") <= EXAMPLE_COLUMNS_MAX:
+            lines[-1] += f" {option}"
+        else:
+            lines.append(f"{indent}    {option}")
+    return " \\\n".join(lines)
 
 
 def write_options(

@@ -10,6 +10,7 @@ from broker.cli.commands.certificates.services import changes, usage
 from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
 from broker.deploy.service import ServiceCertificateConfig, read_config
+from broker.deploy.sites import read_sites
 from broker.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
@@ -256,7 +257,8 @@ def test_show_lists_a_site_until_it_is_gone_and_reset(member, certmesh, paths, h
     broken.touch()
     member.publish_crl(7)
     assert show() == [(True, "untested")]
-    certmesh(*ADD, "--probe", "none")
+    done = certmesh(*ADD, "--probe", "none")
+    assert (done.status, "--reset-crl-test" in done.err) == (Exit.OK, True)
     assert (show(), member.report.fails_crl_test) == ([(True, "unprobed")], True)
     assert certmesh(*ADD, *member.report.detail.split()[-2:]).status == Exit.OK
     assert show() == []
@@ -319,3 +321,20 @@ def test_denied_service_spares_files_put_in_its_directory(member, certmesh, home
     (home / "tls/fullchain.pem").write_text("mine")
     certmesh("cert", *words.format(home / "tls").split())
     assert (home / "tls/fullchain.pem").read_text() == "mine"
+
+
+def test_removed_name_is_no_longer_required_to_check_the_crl(member, certmesh, monkeypatch):
+    def release(*_):
+        member.names = (WIKI,)
+        return ServiceReleased(changed=True)
+
+    FakeSites(monkeypatch)
+    monkeypatch.setattr(service_grants, "release", release)
+    member.names, port = (WIKI, DOCS), reserve_ports(1)
+    sites = (f"{WIKI}:{port}", f"{DOCS}:{port}")
+    member.add(probes=(f"tcp://127.0.0.1:{port}",), probe_wait_ms=1, require_crl_test=sites)
+    certmesh("cert", "edit", "wiki", "--remove-name", DOCS)
+    assert [(s.name, s.is_required) for s in read_sites(member.directory / "wiki")] == [
+        (WIKI, True)
+    ]
+    assert read_config(member.directory, "wiki").require_crl_test == sites[:1]

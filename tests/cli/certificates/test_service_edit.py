@@ -1,6 +1,8 @@
 """`cert edit` changes only what it is given, and never lets the node decide what root does."""
 
+import errno
 import shlex
+import shutil
 import tomllib
 from contextlib import nullcontext
 from unittest.mock import Mock
@@ -9,12 +11,26 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates.services import add, container, destination, edit
+from broker.cli.commands.certificates.services import (
+    add,
+    container,
+    container_program,
+    destination,
+    edit,
+)
 from broker.cli.commands.certificates.services.certs import ServiceFiles
-from broker.cli.service import hook_problems, polkit, root_helper
+from broker.cli.service import (
+    container_lookup,
+    hook_problems,
+    polkit,
+    root_helper,
+    service_conversion,
+)
+from broker.deploy.containers import Container, State
 from broker.deploy.messages import Destination
 from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
+from broker.wire.guests import ServiceReleased
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 
 WIKI, DOCS = "wiki.home.internal", "docs.home.internal"
@@ -164,3 +180,97 @@ def test_new_directory_keeps_the_container_and_its_command(plan, certmesh, home,
     options = next(each for each in fill_in.call_args.args if isinstance(each, dict))
     kept = [options[name] for name in ("container", "command", "owner", "place")]
     assert (kept, plan.called) == (["docker:ha", ("hup",), "1000", str(home / "b")], False)
+
+
+@pytest.fixture
+def lookup(wiki, home, monkeypatch):
+    """Make the service a container whose key belongs to root. Return the engine's lookup."""
+    recorded = Destination(
+        str(home / "a"), "root", command=("hup",), container="ha", engine="/x/docker"
+    )
+    monkeypatch.setattr(root_helper, "find", lambda _: Mock(read_description=lambda _: recorded))
+    monkeypatch.setattr(
+        container, "run_as_root_if_started_as_root", lambda: nullcontext(enter_result=True)
+    )
+    monkeypatch.setattr(container_lookup, "find", Mock())
+    monkeypatch.setattr(add, "apply", Mock(return_value=0))
+    wiki.save(replace(wiki.read_config(), container="ha", probes=("tcp://127.0.0.9:1",)))
+    return container_lookup.find
+
+
+@pytest.mark.parametrize(
+    ("line", "owner"),
+    [
+        ("add wiki --container ha", "root"),
+        ("add wiki --container ha --user 7:7", "7:7"),
+        ("add other --container ha", "9:9"),
+        ("edit wiki --unset user", "9:9"),
+    ],
+)
+def test_key_leaves_root_only_on_request(lookup, certmesh, monkeypatch, line, owner):
+    lookup.return_value = "/x/docker", Container("1", "ha", State("running"))
+    monkeypatch.setattr(container_program, "find", lambda *_: Mock(uid=9, gid=9))
+    certmesh("--json", "cert", *line.split(), "--", "hup")
+    assert add.apply.call_args.args[2].owner == owner
+
+
+@pytest.mark.parametrize("line", ["add wiki --container ha", "edit wiki"])
+def test_probe_keeps_its_address_while_the_project_is_down(lookup, certmesh, line):
+    lookup.return_value = "/x/docker", Container("", "ha", State("exited"))
+    certmesh("--json", "cert", *line.split(), "--probe", "1", "--probe", "2", "--", "hup")
+    assert add.apply.call_args.args[2].probes == ("tcp://127.0.0.9:1", "tcp://127.0.0.1:2")
+
+
+@pytest.mark.usefixtures("lookup")
+def test_corrupt_options_are_rebuilt_from_the_record_of_root(wiki, certmesh, home):
+    wiki.config_file.write_text("{")
+    line = f"--name {WIKI} --to {home}/a --user root --container docker:ha -- hup"
+    assert certmesh(*EDIT).body["hint"].endswith(line)
+
+
+@pytest.mark.usefixtures("lookup")
+def test_unit_takes_over_the_files_of_a_container(certmesh, home):
+    certmesh(*EDIT, "--restart", "stack.service")
+    expected = Destination(str(home / "a"), "root", unit="stack.service", restart=True)
+    assert add.apply.call_args.args[2].destination == expected
+
+
+def test_remedy_for_a_failed_copy_can_be_pasted(wiki, certmesh, home, monkeypatch):
+    shutil.rmtree(home / "my tls")
+    with monkeypatch.context() as patch:
+        patch.setattr("broker.deploy.files.write", Mock(side_effect=OSError(errno.EROFS, "no")))
+        certmesh(*EDIT)
+    remedy = wiki.read_status().report.detail.partition("sudo certmesh ")[2]
+    assert certmesh(*shlex.split(remedy.partition(";")[0])).status == Exit.OK
+    assert (home / "my tls/key.pem").exists()
+
+
+def test_remedy_of_a_conversion_replaces_only_the_command(wiki, certmesh, monkeypatch):
+    monkeypatch.setattr(add, "apply", apply := Mock(return_value=0))
+    move, before = Mock(unprivileged_hooks=False, ctx=Mock(format_command=str)), wiki.read_config()
+    hint = service_conversion._find_command_obstacle(move, before).hint
+    certmesh(*hint.partition("sudo ")[2].split())
+    after = apply.call_args.args[2]
+    assert (after.command, after.unit, after.place) == ((), "UNIT", before.place)
+
+
+def test_user_and_unit_get_the_usual_directory(plan, certmesh):
+    certmesh("cert", "add", "app", "--name", DOCS, "--user", "app", "--reload", "app")
+    assert plan.call_args.args[1].place == "/etc/ssl/certmesh/app"
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_protected_site_ends_with_its_name(wiki, worker, certmesh, home, monkeypatch, is_released):
+    def release(*_):
+        worker.names = (DOCS,) if is_released else worker.names
+        return ServiceReleased(changed=is_released)
+
+    worker.names = (WIKI, DOCS)
+    certmesh(*EDIT, "--add-name", DOCS)
+    monkeypatch.setattr(service_grants, "release", release)
+    own, other, file = f"tcp://{WIKI}:1", f"tcp://{DOCS}:1", home / "certmesh.toml"
+    file.write_text(f'[listen]\ncheck = "127.0.0.1:2"\n[check]\nsites = ["{own}", "{other}"]\n')
+    certmesh(*EDIT, "--remove-name", WIKI)
+    assert (WIKI not in wiki.read_leaf().names) == is_released
+    sites = tomllib.loads(file.read_text())["check"]["sites"]
+    assert sites == ([other] if is_released else [own, other])

@@ -92,3 +92,11 @@ def test_tables_of_guessed_commands_and_commands_tolerating_bad_settings_match_t
         assert find_command(group)[0].get_command(click.Context(root), name) is None, path
     for path in TOLERATE_INVALID_SETTINGS:
         assert not isinstance(find_command(path.split())[0], click.Group), path
+
+
+def test_examples_fit_a_terminal_and_can_be_pasted(certmesh: Certmesh) -> None:
+    for path, examples in EXAMPLES.items():
+        shown = re.split(r"Examples?:\n", certmesh(*path.split(), "--help").out)[1].split("\n\n")[0]
+        assert max(map(len, shown.splitlines())) <= 80, shown
+        pasted = [shlex.split(line)[1:] for line in shown.replace("\\\n", "").splitlines()]
+        assert pasted == list(map(shlex.split, examples))

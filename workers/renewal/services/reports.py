@@ -105,8 +105,8 @@ def _add_stored_certificates(
 def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
     """Mark a service as failed because its configuration cannot be read."""
     detail = (
-        f"{directory / label}.json is corrupt; repeat certmesh cert add {label} with its options "
-        f"({reason})"
+        f"{directory / label}.json is corrupt; for the line that sets it up again, run "
+        f"certmesh cert edit {label} ({reason})"
     )[: logic.DETAIL_LENGTH_MAX]
     status = read_status(directory, label)
     report = replace(

@@ -10,7 +10,15 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.certificates.services import certs, destination, dns, output, presets
+from broker.cli.commands.certificates.services import (
+    certs,
+    destination,
+    dns,
+    output,
+    presets,
+    protected_sites,
+    saved_options,
+)
 from broker.cli.commands.certificates.services import changes as service_changes
 from broker.cli.commands.certificates.services import container as service_container
 from broker.cli.commands.certificates.services import names as service_names
@@ -30,6 +38,7 @@ from broker.deploy.sites import read_sites
 from broker.display.formatting import format_rfc3339
 from broker.errors import ConflictError, MeshError
 from broker.text import TEXT_LENGTH_MAX
+from broker.wire.deployments import DeploymentReport
 from broker.wire.guests import (
     KeyType,
 )
@@ -108,8 +117,8 @@ class Request(NamedTuple):
     "place",
     default="",
     metavar="DIR",
-    help="Put fullchain.pem, key.pem and the CA's files here. With --for or --container, "
-    "the default is usually /etc/ssl/certmesh/SERVICE.",
+    help="Put fullchain.pem, key.pem and the CA's files here. With --for, --container, or "
+    "--user and a unit, the default is usually /etc/ssl/certmesh/SERVICE.",
 )
 @click.option(
     "--user",
@@ -203,12 +212,20 @@ def add(
     This host renews it, reloads the service, and checks its port. SERVICE is what you will call it
     in other commands. COMMAND, after --, is another way to make it load the files.
     """
+    has_user = bool(options["owner"])
     container = complete_options(ctx, options, preset)
+    if has_user and options["unit"]:
+        _fill_in_place(options)
     config = build_config(options)
     removed = normalize_removed_names(removed, config)
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), config.label)
     service_names.clear_withdrawn(ctx, service, config.place)
     previous, before = service.read_config(), service.read_leaf()
+    if container and previous:
+        config = service_container.keep_addresses(config, previous, container)
+        if not has_user:
+            recorded = saved_options.read_from_root(ctx, previous) or previous
+            config = service_container.keep_owner(config, recorded, container)
     service_changes.require_still_deployed(config, previous, before, removed)
     config = service_changes.keep_probes(config, previous)
     service_changes.require_known_sites(
@@ -226,6 +243,7 @@ def apply(
     names, removed, container = config.names, request.removed, request.container
     config, steps = (config, []) if request.keeps_setup else _plan(ctx, service, config, previous)
     config = replace(config, changed_at=wall_clock_s())
+    own_sites = certs.list_protected_sites(ctx, service)
     is_granted = _try_grant(ctx, service, config, request)
     status = None
     if previous and before and not is_granted and not set(config.names) <= set(before.names):
@@ -239,6 +257,7 @@ def apply(
     config = replace(config, names=() if is_granted else config.names)
     is_same = previous is not None and previous.options == config.options
     status = _deploy(ctx, service, config, removed, status if is_same else None)
+    status = _end_removed_sites(ctx, service, config, request.removed, own_sites) or status
     leaf = _require_deployed(ctx, service, config, status, names)
     assert status is not None
     report = status.report
@@ -262,7 +281,46 @@ def apply(
         dns.print_notes(ctx, service)
     if not request.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, names, leaf)
+    report = _warn_about_dropped_probes(ctx, config, report)
     return output.print_next_steps(ctx, service, config, report, request.preset, instructions)
+
+
+def _end_removed_sites(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    removed: tuple[str, ...],
+    own_sites: list[str],
+) -> ServiceStatus | None:
+    """Stop testing the sites of the names that are gone. Return the status, if it has changed."""
+    if not removed or (leaf := service.read_leaf()) is None:
+        return None
+    protected_sites.end(ctx, protected_sites.list_removed(own_sites, removed, leaf.names))
+    ended = tuple(
+        site.label
+        for site in read_sites(service.path) or ()
+        if site.is_required and protected_sites.is_removed(site.name, removed, leaf.names)
+    )
+    if not ended:
+        return None
+    # While the old certificate was live, a site could have passed its test and undone the reset.
+    required = tuple(site for site in config.require_crl_test if site not in ended)
+    request = service.submit(replace(config, reset_crl_test=ended, require_crl_test=required))
+    protected_sites.print_ended(ctx, ", ".join(ended))
+    return service.wait(ctx, request)
+
+
+def _warn_about_dropped_probes(
+    ctx: CLIContext, config: ServiceCertificateConfig, report: DeploymentReport
+) -> DeploymentReport:
+    """Return the report without a fault that only says that the service has no probes left.
+
+    The command did what it was asked to, and scripts rely on its exit status 0.
+    """
+    if config.probes or not report.fails_crl_test:
+        return report
+    ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+    return replace(report, detail="")
 
 
 def _plan(
@@ -381,8 +439,12 @@ def _choose_who_runs_command(ctx: CLIContext, options: dict[str, Any]) -> None:
 def fill_in_root_defaults(options: dict[str, Any]) -> None:
     if options["root_command"] or options["container"]:
         # Root must not read from a directory in which the node could put symlinks.
-        options["place"] = options["place"] or f"/etc/ssl/certmesh/{options['label']}"
+        _fill_in_place(options)
         options["owner"] = options["owner"] or "root"
+
+
+def _fill_in_place(options: dict[str, Any]) -> None:
+    options["place"] = options["place"] or f"/etc/ssl/certmesh/{options['label']}"
 
 
 def build_config(options: dict[str, Any]) -> ServiceCertificateConfig:

@@ -230,7 +230,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     if earlier.is_withdrawn:
         raise NotFoundError(
             f"{label} was not added: {earlier.report.detail}",
-            hint=f"repeat {ctx.format_command(f'cert add {label}')} with its options",
+            hint=f"fix that, and run the line from {ctx.format_command(f'cert show {label}')}",
         )
     before = after = earlier.report
     if not dry_run:
@@ -326,8 +326,8 @@ def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]
         report = replace(report, verdict="revoked", detail=revoked[report.serial])
     not_after = report.not_after or (leaf.not_after if leaf else None)
     corrupt = (
-        f"{service.config_file} is corrupt; repeat certmesh cert add {service.label} with its "
-        "options"
+        f"{service.config_file} is corrupt; for the line that sets it up again, run "
+        f"certmesh cert edit {service.label}"
     )
     return {
         "service": service.label,
@@ -394,7 +394,7 @@ def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> in
     # If the CA cannot be reached, nothing is deleted.
     revoked = revoke and service.release(ctx)
     was_issued = service.read_leaf() is not None
-    sites = _list_protected_sites(ctx, service)
+    sites = list_protected_sites(ctx, service)
     emptied = service.delete(ctx, keep_files=keep_files or not existed)
     protected_sites.end(ctx, sites)
     if ctx.json:
@@ -445,7 +445,7 @@ def _print_removal(
         ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
 
 
-def _list_protected_sites(ctx: CLIContext, service: ServiceFiles) -> list[str]:
+def list_protected_sites(ctx: CLIContext, service: ServiceFiles) -> list[str]:
     from broker.cli.commands.certificates.services import protected_sites  # noqa: PLC0415 (`cert list` is faster without)
 
     if not ctx.settings.check.sites:

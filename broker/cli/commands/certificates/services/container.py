@@ -65,6 +65,33 @@ def fill_in(ctx: CLIContext, options: dict[str, Any], preset: str | None) -> Con
     return container
 
 
+def keep_owner(
+    config: ServiceCertificateConfig, previous: ServiceCertificateConfig, container: Container
+) -> ServiceCertificateConfig:
+    """Keep a repeated line from giving the key to a user to whom it did not give it before."""
+    if previous.container and container_owner.is_plain_default(container, previous.owner):
+        return replace(config, owner=previous.owner)
+    return config
+
+
+def keep_addresses(
+    config: ServiceCertificateConfig, previous: ServiceCertificateConfig, container: Container
+) -> ServiceCertificateConfig:
+    """Probe each port at its known address while the engine cannot say where it is published."""
+    is_located = container.state.status == "running" or container.published_ports
+    if is_located or previous.container != config.container:
+        return config
+    known = {one.port: one.host for one in map(parse_tls_probe_target, previous.probes)}
+    probes = []
+    for url in config.probes:
+        target = parse_tls_probe_target(url)
+        if target.host == LOCAL_HOST and target.port in known and url not in previous.probes:
+            probes.append(replace(target, host=known[target.port]).url)
+        else:
+            probes.append(url)
+    return replace(config, probes=tuple(dict.fromkeys(probes)))
+
+
 def _parse_name(text: str) -> tuple[tuple[str, ...], str]:
     """Return the engines to ask, and the name."""
     if not (match := _NAME.fullmatch(text)):

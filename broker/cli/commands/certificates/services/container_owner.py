@@ -37,6 +37,12 @@ def choose(
     return "root"
 
 
+def is_plain_default(container: Container, owner: str) -> bool:
+    """Return whether 0.4.0, which looked at no process, chooses this owner without `--user`."""
+    user = container.config.user
+    return owner == (user if re.fullmatch(r"[0-9]+(:[0-9]+)?", user) else "root")
+
+
 def resolve(engine: str, container: Container, owner: str) -> str:
     """Return the value of `--user`, in numbers if only the container knows its names."""
     with contextlib.suppress(LookupError):

@@ -13,6 +13,7 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from broker.cli.commands.certificates.services import add, certs, changes, presets, saved_options
+from broker.cli.commands.certificates.services import container as service_container
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.options import CommandWithGlobalOptions, pass_session
@@ -130,7 +131,7 @@ def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceCertifi
     if config is None and service.config_file.exists():
         raise ConflictError(
             f"{service.config_file} is corrupt, so the options of {service.label} are unknown",
-            hint=f"repeat {ctx.format_command(f'cert add {service.label}')} with its options",
+            hint=_suggest_repair(ctx, service),
         )
     if config is None or service.read_status().is_withdrawn:
         raise NotFoundError(
@@ -138,6 +139,16 @@ def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceCertifi
             hint=f"run this on the service's host; see {ctx.format_command('cert list')}",
         )
     return config
+
+
+def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> str:
+    """Rebuild what the certificate and root's record tell of a lost `cert add` line."""
+    leaf, config = service.read_leaf(), ServiceCertificateConfig(service.label)
+    config = saved_options.read_from_root(ctx, config) or config
+    if service.read_use() == "client":
+        config = replace(config, use="client")
+    line = saved_options.format_add_command(ctx, config, leaf.names if leaf else ())
+    return f"add the options that this line lacks, such as --probe, and run it: {line}"
 
 
 def _read_trusted(
@@ -213,7 +224,10 @@ def _change_setup(
     if keeps_command:
         options.update(command=saved.command, root_command=saved.root_command, run_as=saved.run_as)
         add.fill_in_root_defaults(options)
-    return add.build_config(options), container
+    config = add.build_config(options)
+    if container:
+        config = service_container.keep_addresses(config, saved, container)
+    return config, container
 
 
 def _require_command_still_fits(saved: ServiceCertificateConfig, options: dict[str, Any]) -> None:

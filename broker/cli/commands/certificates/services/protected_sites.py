@@ -30,10 +30,27 @@ def _serves(service: Service, url: str) -> bool:
     site = parse_tls_probe_target(url)
     if service.label == get_service_label(site.host, is_public=True):
         return True
-    has_name = not {site.host, f"*.{site.host.partition('.')[2]}"}.isdisjoint(service.names)
+    has_name = _covers(service.names, site.host)
     ports = {parse_tls_probe_target(probe).port for probe in service.probes}
     # The configuration from `trust check` reads the files of the service with this label.
     return has_name and (site.port in ports or service.label == get_service_label(site.host))
+
+
+def _covers(names: Sequence[str], host: str) -> bool:
+    return host in names or f"*.{host.partition('.')[2]}" in names
+
+
+def is_removed(host: str, removed: Sequence[str], kept: Sequence[str]) -> bool:
+    """Return whether a site has lost the last name that covered it."""
+    return _covers(removed, host) and not _covers(kept, host)
+
+
+def list_removed(sites: Sequence[str], removed: Sequence[str], kept: Sequence[str]) -> list[str]:
+    return [url for url in sites if is_removed(parse_tls_probe_target(url).host, removed, kept)]
+
+
+def print_ended(ctx: CLIContext, shown: str) -> None:
+    ctx.screen.print_note(f"this host no longer tests that {shown} refuses revoked clients")
 
 
 def end(ctx: CLIContext, sites: list[str]) -> None:
@@ -51,7 +68,7 @@ def end(ctx: CLIContext, sites: list[str]) -> None:
             f"{ctx.settings_file}, and run: {ctx.format_command('reload')}",
         )
         return
-    ctx.screen.print_note(f"this host no longer tests that {shown} refuses revoked clients")
+    print_ended(ctx, shown)
     if not kept and ctx.settings.listen.check:
         command = ctx.format_command("trust check --disable")
         ctx.screen.print_note(f"if no proxy asks the revocation check any more: {command}")
