@@ -477,7 +477,12 @@ def _build_command_output_struct(
 ) -> type[msgspec.Struct]:
     fields = {"schema": Literal[f"certmesh.{name}/1"]}
     fields["problems"] = make_optional_field_type(list[_convert_to_json_output_struct(Problem)])
-    if "-revoke" in name or name in {"dashboard-withdraw", "login-block", "member-reach"}:
+    if "-revoke" in name or name in {
+        "cert-remove",
+        "dashboard-withdraw",
+        "login-block",
+        "member-reach",
+    }:
         fields["enforcement"] = make_optional_field_type(
             _convert_to_json_output_struct(EnforcementReport)
         )

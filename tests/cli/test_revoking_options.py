@@ -2,14 +2,22 @@
 
 import click
 import pytest
+from msgspec.structs import replace
 
+from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
+from broker.cli.commands import enforcement as cli_enforcement
 from broker.cli.commands import revoking
+from broker.cli.commands.certificates import ssh_revoke
+from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.root_command import root
+from broker.deploy.service import ServiceCertificateConfig
+from broker.display import revocation_report
 from broker.display.duration import Duration
 from broker.runtime.exit_codes import Exit
 from broker.status import enforcement
 from broker.wire.enforcement import Reach
+from broker.wire.guests import ServiceReleased
 from broker.wire.ids import Service
 from broker.wire.revocation_checks import CheckState, GetCheckState
 from broker.wire.ssh_trust import SSHHostReport
@@ -33,6 +41,7 @@ COMMANDS = (
     "worker revoke pi",
     "host revoke pi",
 )
+REMOVE = ("cert", "remove", "wiki", "--revoke")
 RELEASED_DRY_RUNS = {
     "BlockPerson",
     "RevokeCertificate",
@@ -81,13 +90,15 @@ def iter_revoking_commands(group, path=()):
         command = group.get_command(ctx, name)
         if isinstance(command, click.Group):
             yield from iter_revoking_commands(command, (*path, name))
-        elif name.startswith(("revoke", "block", "withdraw")):
+        elif name.startswith(("revoke", "block", "withdraw")) or any(
+            "--revoke" in one.opts for one in command.params
+        ):
             yield (*path, name), command
 
 
 def test_every_revoking_command_has_both_options_and_is_tested_here():
     found = dict(iter_revoking_commands(root))
-    assert set(found) == {tuple(command.split()[:2]) for command in COMMANDS}
+    assert set(found) == {tuple(command.split()[:2]) for command in COMMANDS} | {REMOVE[:2]}
     for path, command in found.items():
         assert {"dry_run", "wait"} <= {one.name for one in command.params}, path
 
@@ -112,6 +123,8 @@ def test_dry_run_changes_nothing_in_any_release(real_mesh, certmesh, commands, m
             done = certmesh(*words, "--dry-run", *more)
             assert (done.status, ledger.head.sequence) == (Exit.OK, before), (words, done.err)
             assert done.out, words
+        is_always_false = words[:2] in (["cert", "revoke"], ["login", "revoke"])
+        assert done.body["changed"] is not is_always_false, words
     assert previews - {"EndAccess"} <= RELEASED_DRY_RUNS  # no release has it without the field
 
 
@@ -166,3 +179,107 @@ def test_only_wait_turns_an_unconfirmed_report_into_status_8(proxies, key_holder
     report = {"enforcement": {"proxies": proxies, "key_holders": key_holders}}
     assert revoking.get_exit_status(report, ["proxies"], Duration(0)) == Exit.WAITING
     assert revoking.get_exit_status(report, ["proxies"], None) == Exit.OK
+
+
+@pytest.fixture
+def reported(monkeypatch):
+    """Parts that replace those of the broker's report."""
+    build, parts = revocation_report.build, {}
+
+    def build_with_parts(*views):
+        report = build(*views)
+        checks = report.checks if parts.get("proxies", True) else None
+        return replace(report, enforcement=replace(report.enforcement, **parts), checks=checks)
+
+    monkeypatch.setattr(revocation_report, "build", build_with_parts)
+    return parts
+
+
+@pytest.mark.long
+def test_released_commands_judge_the_whole_report_only_with_wait(real_mesh, certmesh, reported):
+    login.enable(real_mesh["atlas"])
+    login.sign_in(real_mesh["atlas"])
+    for command, part in (
+        ("host revoke pi", "proxies"),
+        ("host reach pi", "proxies"),
+        (f"login block {login.ALICE}", "proxies"),
+        (f"ssh revoke {login.ALICE}", "proxies"),
+        (f"ssh revoke --host --key SHA256:{'A' * 43}", "ssh_clients"),
+    ):
+        reported.clear()
+        for reach, options, status in (
+            (Reach(ignoring=("nas",)), "", Exit.OK),
+            (Reach(lacking=("nas",)), "--wait 0s", Exit.WAITING),
+            (Reach(away=("nas",)), "--wait 20s", Exit.OK),
+            (None, "--wait 20s", Exit.OK),
+        ):
+            reported[part] = reach
+            done = certmesh(*command.split(), *options.split(), "--yes")
+            assert done.status == status, (command, reach, done.err)
+
+
+@pytest.mark.parametrize("command", ["login block", "ssh revoke"])
+def test_verifiers_share_one_time_limit(real_mesh, certmesh, monkeypatch, command):
+    login.enable(real_mesh["atlas"])
+    login.sign_in(real_mesh["atlas"])
+    waits_ms = []
+
+    def use_whole_limit(poll, wait_ms):
+        waits_ms.append(wait_ms)
+        return poll()
+
+    monkeypatch.setattr(cli_enforcement, "boottime_ms", lambda: sum(waits_ms))
+    for module in (cli_enforcement, ssh_revoke):
+        monkeypatch.setattr(module, "poll_until_result_or_timeout", use_whole_limit)
+    certmesh(*command.split(), login.ALICE, "--yes", "--wait", "1m")
+    assert waits_ms == [60_000, 0]
+
+
+@pytest.fixture
+def wiki(tmp_path, monkeypatch):
+    service = ServiceFiles("atlas", tmp_path / "services", "wiki")
+    service.submit(ServiceCertificateConfig(label="wiki"))
+    monkeypatch.setattr(ServiceFiles, "open", lambda *_: service)
+    return service
+
+
+def test_cert_remove_dry_run_keeps_the_grant_and_the_key(real_broker, certmesh, wiki):
+    preview = (*REMOVE, "--dry-run", "--wait", "1h")
+    assert "would revoke" not in certmesh(*preview).out
+    certmesh("cert", "grant", "wiki", "--to", "atlas", "--name", "wiki.home.arpa", "--yes")
+    before = real_broker.ledger.head.sequence
+    assert "would revoke" in certmesh(*preview).out
+    assert "would revoke" not in certmesh("cert", "remove", "wiki", "--dry-run").out
+    body = certmesh(*preview, "--yes", "--json").body
+    assert (body["changed"], body["revoked"], body["dry_run"]) == (True, False, True)
+    assert real_broker.ledger.head.sequence == before
+    assert wiki.config_file.exists()
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_cert_remove_judges_the_proxies_only_with_wait(certmesh, wiki, reported, monkeypatch):
+    reply = ServiceReleased(changed=True)
+    monkeypatch.setattr(service_grants, "release", lambda *_: reply)
+    waiting = (*REMOVE, "--yes", "--json", "--wait", "0s")
+    reported["proxies"] = Reach(lacking=("nas",))
+    done = certmesh(*waiting)
+    assert (done.status, done.body["enforcement"]["proxies"]["lacking"]) == (Exit.WAITING, ["nas"])
+    assert not wiki.config_file.exists()
+    assert certmesh(*REMOVE, "--yes").status == Exit.OK
+    reported.clear()
+    assert certmesh(*waiting).status == Exit.OK
+    reply = ServiceReleased(changed=True, is_serial_unknown=True)
+    assert certmesh(*waiting).status == Exit.ATTENTION
+    assert certmesh(*REMOVE, "--yes").status == Exit.OK
+
+
+def test_cert_remove_refuses_a_wait_that_cannot_succeed(make_mesh, certmesh, wiki):
+    member = make_mesh("nas")["nas"].broker
+    home = ("--home", str(member.paths.home))
+    with running_console(member):
+        assert certmesh(*REMOVE[:3], *home, "--yes", "--wait", "0s").status == Exit.USAGE
+        done = certmesh(*REMOVE, *home, "--yes", "--wait", "0s")
+        assert done.status != Exit.OK
+        assert "cert revoke wiki@" in done.err
+        assert "would revoke" in certmesh(*REMOVE, *home, "--dry-run").out
+    assert wiki.config_file.exists()

@@ -17,6 +17,8 @@ from broker.display.duration import Duration
 from broker.runtime.exit_codes import Exit
 
 _WAIT_HELP = "Wait up to DUR for the online hosts to enforce it, or else exit with status 8"
+SSH_WAIT = Duration(15_000)
+"""How long the commands that always wait for SSH servers do so without `--wait`."""
 DRY_RUN_OPTION = click.option(
     "--dry-run", is_flag=True, help="Show what would be revoked, and change nothing."
 )
@@ -26,10 +28,12 @@ DEFAULT_WAIT_OPTION = click.option(
 )
 
 
-def finish_dry_run(ctx: CLIContext, text: str, schema: str, payload: dict[str, Any]) -> int:
+def finish_dry_run(
+    ctx: CLIContext, text: str, schema: str, payload: dict[str, Any], *, would_change: bool = False
+) -> int:
     """Print the plan as text or JSON, and return the exit status."""
     if ctx.json:
-        ctx.screen.print_json(schema, payload | {"changed": False, "dry_run": True})
+        ctx.screen.print_json(schema, payload | {"changed": would_change, "dry_run": True})
     else:
         ctx.screen.line(text)
     return Exit.OK
@@ -53,5 +57,22 @@ def get_exit_status(
     reaches = [parts[verifier] for verifier in verifiers]
     if parts["key_holders"]:  # the report adds them for a device with dashboard access
         reaches.append(parts["key_holders"])
-    is_pending = any(one is None or one["lacking"] or one["ignoring"] for one in reaches)
+    is_pending = any(one is None or _is_unenforced(one) for one in reaches)
     return Exit.WAITING if is_pending else Exit.OK
+
+
+def get_lenient_exit_status(
+    report: dict[str, Any], verifiers: Iterable[Verifier], wait: Duration | None
+) -> int:
+    """Judge only the verifiers that have a report, for commands that had `--wait` in 0.4.0.
+
+    They succeed with a primary that is too old to report, and scripts may rely on that.
+    """
+    if wait is None:
+        return Exit.OK
+    reaches = filter(None, (report["enforcement"][verifier] for verifier in verifiers))
+    return Exit.WAITING if any(map(_is_unenforced, reaches)) else Exit.OK
+
+
+def _is_unenforced(reach: dict[str, Any]) -> bool:
+    return bool(reach["lacking"] or reach["ignoring"])

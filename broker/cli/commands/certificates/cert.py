@@ -14,9 +14,10 @@ from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
 from broker.cli.commands.certificates.services import admin, site_rows
 from broker.cli.commands.certificates.services.add import add
-from broker.cli.commands.certificates.services.certs import remove, renew_service
+from broker.cli.commands.certificates.services.certs import renew_service
 from broker.cli.commands.certificates.services.dns import dns
 from broker.cli.commands.certificates.services.edit import edit
+from broker.cli.commands.certificates.services.remove import remove
 from broker.cli.context import CLIContext
 from broker.cli.node import certificates
 from broker.cli.options import DURATION, CommandGroup, CommandWithGlobalOptions, pass_session

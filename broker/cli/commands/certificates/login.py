@@ -268,16 +268,16 @@ def _format_access(roles: tuple[str, ...], view: wire.PeopleView) -> str:
 @click.option("--force", is_flag=True, help="Block PERSON even if the CA has no record of them.")
 @ssh_revoke.REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@ssh_revoke.WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def block(
-    ctx: CLIContext, *, person: str, force: bool, reason: str, dry_run: bool, wait: Duration
+    ctx: CLIContext, *, person: str, force: bool, reason: str, dry_run: bool, wait: Duration | None
 ) -> int:
     """Revoke a person's certificates and refuse further sign-ins.
 
     PERSON is a label from `login list`, an email address or a user name. Every account that has
-    used it is blocked. Exits with status 8 if an online host does not enforce the block yet. Run
-    the command again to check.
+    used it is blocked. Without --wait, exits with status 8 if an online SSH server does not enforce
+    the block within 15 seconds. Run the command again to check.
     """
     api, request = ctx.create_api_client(), wire.BlockPerson(person, reason, force)
     check = replace(request, dry_run=True)
@@ -287,7 +287,9 @@ def block(
     if plan.changed:
         ctx.confirm(f"Block {_list_labels(plan)} and revoke their certificates?")
     answer = api.call(request)
-    answer = replace(answer, hosts=ssh_revoke.wait_for_hosts(lambda: api.call(check).hosts, wait))
+    limit = revoking.SSH_WAIT if wait is None else wait
+    report = enforcement.Report(ctx, limit.ms, has_match=answer.accounts != ())
+    answer = replace(answer, hosts=ssh_revoke.wait_for_hosts(lambda: api.call(check).hosts, limit))
     if not ctx.json:
         revoked = format_count(answer.revoked, "certificate")
         ctx.screen.line(
@@ -309,12 +311,12 @@ def block(
             f"{answer.label} also has a key from ssh sign, which still works: {command}",
             answer.label,
         )
-    report = enforcement.Report(ctx, wait.ms, has_match=answer.accounts != ())
     report.add("ssh", ssh_revoke.get_reach(answer.hosts))
     payload = report.finish(["proxies"], person)
     if ctx.json:
         ctx.screen.print_json("login-block", to_json_value(answer) | payload)
-    return ssh_revoke.get_exit_status(answer.hosts)
+    ssh_status = ssh_revoke.get_exit_status(answer.hosts)
+    return ssh_status or revoking.get_lenient_exit_status(payload, ["proxies"], wait)
 
 
 def _print_block_plan(ctx: CLIContext, plan: wire.PersonBlockAnswer) -> int:
@@ -325,7 +327,9 @@ def _print_block_plan(ctx: CLIContext, plan: wire.PersonBlockAnswer) -> int:
         text = f"{plan.label} is already blocked"
     if plan.accounts == ():
         ssh_revoke.warn_of_unmatched_block(ctx, plan.label)
-    return revoking.finish_dry_run(ctx, text, "login-block", to_json_value(plan))
+    return revoking.finish_dry_run(
+        ctx, text, "login-block", to_json_value(plan), would_change=plan.changed
+    )
 
 
 def _list_labels(answer: wire.PersonBlockAnswer) -> str:

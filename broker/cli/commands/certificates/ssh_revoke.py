@@ -36,7 +36,7 @@ WAIT_OPTION = revoking.DEFAULT_WAIT_OPTION
 @click.option("--force", is_flag=True, help="Revoke LABEL even if the CA has no record of it.")
 @REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@WAIT_OPTION
+@revoking.WAIT_OPTION
 @pass_session
 def revoke(
     ctx: CLIContext,
@@ -47,12 +47,13 @@ def revoke(
     force: bool,
     reason: str,
     dry_run: bool,
-    wait: Duration,
+    wait: Duration | None,
 ) -> int:
     """Permanently revoke all certificates and keys of a user, or one key.
 
-    Exits with status 8 if an online host does not enforce the revocation yet, and with 3 if the
-    revocation list had no room for the keys. Run the command again to check.
+    Without --wait, exits with status 8 if an online SSH server does not enforce the revocation
+    within 15 seconds. Run the command again to check. Status 3 means that the revocation list had
+    no room for the keys.
     """
     if bool(label) == bool(key):
         raise click.UsageError("specify either LABEL or --key")
@@ -79,29 +80,41 @@ def revoke(
             warn_of_unmatched_block(ctx, plan.blocked)
         report_omissions(ctx, plan, label)
         return revoking.finish_dry_run(
-            ctx, _describe_plan(plan, label), "ssh-revoke", to_json_value(plan)
+            ctx,
+            _describe_plan(plan, label),
+            "ssh-revoke",
+            to_json_value(plan),
+            would_change=not plan.already,
         )
     if not plan.already:
         ctx.confirm(_format_question(plan, label, host=host), "nothing was revoked")
     # Repeating a label's revocation extends it to certificates that the CA may have lost since.
     send(dry_run=False)
-    answer = replace(wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
+    limit = revoking.SSH_WAIT if wait is None else wait
+    report = enforcement.Report(ctx, limit.ms, has_match=has_match)
+    answer = replace(wait_for_hosts(lambda: send(dry_run=True), limit), already=plan.already)
     if not ctx.json:
         _print_revocation(ctx, answer, label, host=host)
     report_omissions(ctx, answer, label)
     if not has_match:
         warn_of_unmatched_block(ctx, plan.blocked)
         answer = replace(answer, enforced_by=0)
-    report = enforcement.Report(ctx, wait.ms, has_match=has_match)
     if not host and (answer.covers_keys or answer.covers_label):
         report.add("ssh", get_reach(answer))
-    payload = report.finish(
-        ["ssh_clients"] if host else ["proxies"] if answer.blocked else [], label
-    )
+    verifiers = _list_other_verifiers(answer, host=host)
+    payload = report.finish(verifiers, label)
     if ctx.json:
         payload |= {"changed": not plan.already}
         ctx.screen.print_json("ssh-revoke", to_json_value(answer) | payload)
-    return get_exit_status(answer)
+    return get_exit_status(answer) or revoking.get_lenient_exit_status(payload, verifiers, wait)
+
+
+def _list_other_verifiers(
+    answer: wire.SSHRevocationAnswer, *, host: bool
+) -> list[enforcement.Verifier]:
+    if host:
+        return ["ssh_clients"]
+    return ["proxies"] if answer.blocked else []
 
 
 def _read_key_hash(key: str) -> str:

@@ -79,6 +79,7 @@ def revoke(  # noqa: PLR0913 (one parameter for each option)
 
 
 def _preview(ctx: CLIContext, request: RevokeGuest, *, force: bool) -> int:
+    is_done = False
     if force:
         state, text = "unknown", f"would revoke {_describe_lost(request)}"
         ctx.screen.print_note("a dry run does not check whether the CA can have lost this name")
@@ -98,7 +99,7 @@ def _preview(ctx: CLIContext, request: RevokeGuest, *, force: bool) -> int:
         "state": state,
         "checks": None,
     }
-    return revoking.finish_dry_run(ctx, text, "guest-revoke", payload)
+    return revoking.finish_dry_run(ctx, text, "guest-revoke", payload, would_change=not is_done)
 
 
 def _find_state(ctx: CLIContext, request: RevokeGuest, view: GuestView) -> str:

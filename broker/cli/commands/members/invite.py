@@ -285,7 +285,8 @@ def _preview_revocation(ctx: CLIContext, api: APIClient, invite_id: str, *, memb
     if hosts:
         text += f"; would revoke its hosts: {', '.join(hosts)}"
     payload = {"invite_id": invite_id, "state": entry.state, "members": hosts}
-    return revoking.finish_dry_run(ctx, text, "invite-revoke", payload)
+    would_change = entry.state != "revoked" or bool(hosts)
+    return revoking.finish_dry_run(ctx, text, "invite-revoke", payload, would_change=would_change)
 
 
 def _resolve_id(api: APIClient, query: str) -> str:

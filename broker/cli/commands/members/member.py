@@ -163,14 +163,16 @@ def revoke(
     api = ctx.create_api_client()
     revoked = ctx.unless_done(lambda: api.call(request))
     answer = revoked or api.call(GetRevocationPropagation(host))
+    reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_host=answer.host)
     if not dry_run:
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
-    status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
-    wait_ms = None if wait is None else wait.ms
+    status: int = Exit.OK
     if ctx.json:
         _report_open_invite(ctx, answer)
         _report_ca_key(ctx, answer)
-        report = {} if dry_run else _report_enforcement(ctx, answer, wait_ms)
+        report: dict[str, Any] = {}
+        if not dry_run:
+            report, status = _report_enforcement(ctx, reporter, answer, wait)
         ctx.screen.print_json(
             "member-revoke",
             to_json_value(answer) | {"changed": revoked is not None, "dry_run": dry_run} | report,
@@ -181,7 +183,7 @@ def revoke(
     for fingerprint in answer.ssh_keys:
         ctx.screen.line(f"SSH host key {fingerprint} {verb}")
     if not dry_run:
-        _report_enforcement(ctx, answer, wait_ms)
+        _, status = _report_enforcement(ctx, reporter, answer, wait)
         if answer.ssh_keys:
             enforcement.note_machines_without_node(ctx, "host-krl")
     for fingerprint in answer.unproven_ssh_keys:
@@ -274,11 +276,13 @@ def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     """
     answer = ctx.create_api_client().call(GetRevocationPropagation(host))
     wait_ms = 0 if wait is None else wait.ms
+    reporter = enforcement.Report(ctx, wait_ms, revoked_host=answer.host)
     answer = wait_until_nodes_enforce_revocation(ctx, answer, wait_ms)
-    report = _report_enforcement(ctx, answer, wait_ms) | {"complete": not answer.lacking}
+    report, status = _report_enforcement(ctx, reporter, answer, wait)
+    report["complete"] = not answer.lacking and status == Exit.OK
     if ctx.json:
         ctx.screen.print_json("member-reach", to_json_value(answer) | report)
-    return Exit.WAITING if answer.lacking else Exit.OK
+    return Exit.OK if report["complete"] else Exit.WAITING
 
 
 @member.command()
@@ -400,11 +404,12 @@ def wait_until_nodes_enforce_revocation(
 
 
 def _report_enforcement(
-    ctx: CLIContext, answer: RevocationAnswer, wait_ms: int | None
-) -> dict[str, Any]:
-    report = enforcement.Report(ctx, wait_ms, revoked_host=answer.host)
+    ctx: CLIContext, report: enforcement.Report, answer: RevocationAnswer, wait: Duration | None
+) -> tuple[dict[str, Any], int]:
+    """Return the JSON field and the exit status."""
     report.add("nodes", Reach(answer.enforced_by, answer.lacking, answer.away), answer.members)
     if answer.standbys and not ctx.json:
         count = "1 standby" if answer.standbys == 1 else f"{answer.standbys} standbys"
         ctx.screen.line(f"replicated to {answer.standbys_durable} of {count}")
-    return report.finish(["proxies"], answer.host)
+    details = report.finish(["proxies"], answer.host)
+    return details, revoking.get_lenient_exit_status(details, ["nodes", "proxies"], wait)

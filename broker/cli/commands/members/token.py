@@ -155,4 +155,6 @@ def _preview_revocation(ctx: CLIContext, name: str) -> int:
     text = (
         f"would revoke token {', '.join(active)}" if active else f"token {name} is already {state}"
     )
-    return revoking.finish_dry_run(ctx, text, "token-revoke", {"name": name, "state": state})
+    return revoking.finish_dry_run(
+        ctx, text, "token-revoke", {"name": name, "state": state}, would_change=bool(active)
+    )

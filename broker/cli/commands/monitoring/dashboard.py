@@ -331,7 +331,8 @@ def _preview_withdrawal(ctx: CLIContext, person: str, serial: str, subject: str)
         )
     payload = {"grants": [to_json_value(one) for one in grants if one.state == "active"]}
     text = f"would withdraw the dashboard access of {subject}"
-    return revoking.finish_dry_run(ctx, text, "dashboard-withdraw", payload)
+    is_active = any(one.state == "active" and serial in ("", one.serial) for one in grants)
+    return revoking.finish_dry_run(ctx, text, "dashboard-withdraw", payload, would_change=is_active)
 
 
 @dashboard.command("list")

@@ -1,4 +1,4 @@
-"""`certmesh cert list|renew|remove` for this host's service certificates, and their files."""
+"""`certmesh cert list|renew` for this host's service certificates, and their files."""
 
 import os
 import secrets
@@ -16,7 +16,6 @@ from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_leaf_summary, read_leaf_use
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_config, read_status
@@ -340,109 +339,6 @@ def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]
         "state": "expired" if not_after and not_after <= wall_clock_s() else judge_report(report),
         "refusal": status.refusal,
     }
-
-
-def _find_use(service: ServiceFiles, config: ServiceCertificateConfig) -> str:
-    from broker.cli.commands.certificates.services import usage  # noqa: PLC0415 (`cert list` is faster without)
-
-    leaf = service.read_leaf()
-    name = next(filter(is_dns_name, leaf.names if leaf else ()), "")
-    return usage.find_use(config, service.path / "live" / "cert.pem", name)
-
-
-@click.command("remove", cls=CommandWithGlobalOptions)
-@click.argument("label", metavar="SERVICE")
-@click.option("--keep-files", is_flag=True, help="Keep the service's copies, including the key.")
-@click.option(
-    "--revoke", is_flag=True, help="Also revoke this host's certificates and free its names."
-)
-@pass_session
-def remove(ctx: CLIContext, *, label: str, keep_files: bool, revoke: bool) -> int:
-    """Stop renewing a service certificate, and undo what `cert add` set up.
-
-    This deletes the service's copies too if `cert add` created their directory, or had --for,
-    --reload, --container, --pkcs12 or a command for the root helper. First remove them from the
-    service's configuration: they stay if the service still seems to use them.
-
-    Its sites from `trust check` are no longer tested. A service with the same name on another host
-    is never affected.
-    """
-    from broker.cli.commands.certificates.services import destination, protected_sites  # noqa: PLC0415 (`cert list` is faster without)
-
-    service = ServiceFiles.open(ctx, ctx.create_api_client(), label)
-    if not is_dns_name(label):
-        raise NotFoundError(
-            f"{label!r} is not a valid service name", hint=ctx.format_command("cert list")
-        )
-    config = None if service.read_status().is_withdrawn else service.read_config()
-    existed = service.config_file.exists()
-    also = ""
-    if config and not keep_files and destination.has_own_files(config.destination):
-        if use := _find_use(service, config):
-            keep_files = True
-            ctx.screen.warn(
-                ProblemCode.SERVICE_FILES_ABANDONED,
-                f"the copies in {config.place} will stay, because {use}; delete them once the "
-                "service no longer needs them",
-                label,
-            )
-        else:
-            also = f", and its files in {config.place}, without which it may not start"
-    if existed or revoke:
-        action = "Revoke the certificates and delete" if revoke else "Delete"
-        ctx.confirm(f"{action} the key of {label} on this host{also}?")
-    # If the CA cannot be reached, nothing is deleted.
-    revoked = revoke and service.release(ctx)
-    was_issued = service.read_leaf() is not None
-    sites = list_protected_sites(ctx, service)
-    emptied = service.delete(ctx, keep_files=keep_files or not existed)
-    protected_sites.end(ctx, sites)
-    if ctx.json:
-        ctx.screen.print_json(
-            "cert-remove",
-            {
-                "service": label,
-                "state": "removed",
-                "changed": existed or revoked,
-                "revoked": revoked,
-            },
-        )
-    else:
-        _print_revocation(ctx, service, existed=existed, revoke=revoke, revoked=revoked)
-        if existed:
-            _print_removal(ctx, label, config, emptied, stays_valid=was_issued and not revoke)
-    return Exit.OK
-
-
-def _print_revocation(
-    ctx: CLIContext, service: ServiceFiles, *, existed: bool, revoke: bool, revoked: bool
-) -> None:
-    label = service.label
-    if revoked:
-        ctx.screen.line(f"revoked the service {label} on {service.host}")
-    elif not existed:
-        ctx.screen.print_note(f"this host has no certificate for {label}; nothing was changed")
-    elif revoke:
-        ctx.screen.print_note(f"the CA has no grant of {label} to this host, so it revoked nothing")
-
-
-def _print_removal(
-    ctx: CLIContext,
-    label: str,
-    config: ServiceCertificateConfig | None,
-    emptied: str,
-    *,
-    stays_valid: bool,
-) -> None:
-    ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
-    if emptied:
-        ctx.screen.line(f"deleted its files in {emptied}")
-        ctx.screen.print_note("if the server's settings still name them, it will not restart")
-    elif config is not None and config.place:
-        ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
-    if stays_valid:
-        command = ctx.format_command(f"cert remove {label} --revoke")
-        ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")
 
 
 def list_protected_sites(ctx: CLIContext, service: ServiceFiles) -> list[str]:
