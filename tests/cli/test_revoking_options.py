@@ -283,3 +283,12 @@ def test_cert_remove_refuses_a_wait_that_cannot_succeed(make_mesh, certmesh, wik
         assert "cert revoke wiki@" in done.err
         assert "would revoke" in certmesh(*REMOVE, *home, "--dry-run").out
     assert wiki.config_file.exists()
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_wait_asks_again_until_a_host_catches_up(certmesh, monkeypatch):
+    certmesh("token", "create", "ci", "--yes")
+    behind = iter([Reach(1, lacking=("nas",))] * 2)
+    monkeypatch.setattr(enforcement, "_check_key_holders", lambda *_: next(behind, Reach(2)))
+    done = certmesh("token", "revoke", "ci", "--yes", "--json", "--wait", "1m")
+    assert (done.status, done.body["enforcement"]["key_holders"]["enforced_by"]) == (Exit.OK, 2)
