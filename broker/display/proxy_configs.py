@@ -143,7 +143,7 @@ def get_certificate_directory(name: str, *, is_public: bool = False) -> str:
     return f"/etc/ssl/certmesh/{get_service_label(name, is_public=is_public)}"
 
 
-def render(
+def render(  # noqa: PLR0913 (one keyword for each value of the template)
     proxy: str,
     *,
     name: str,
@@ -153,6 +153,7 @@ def render(
     permitted: Sequence[str],
     is_public: bool = False,
     endpoints: Sequence[str] = (),
+    directory: str = "",
 ) -> str:
     """Return the configuration of one site. The caller has validated every value.
 
@@ -166,7 +167,7 @@ def render(
         key=name.replace(".", "-"),
         port=port,
         listen="\n".join(f"    listen {one} ssl;" for one in endpoints or [str(port)]),
-        directory=get_certificate_directory(name, is_public=is_public),
+        directory=directory or get_certificate_directory(name, is_public=is_public),
         backend=backend,
         check=check,
         path=f"/check/{proxy}/{','.join(permitted)}".removesuffix("/"),

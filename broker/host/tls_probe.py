@@ -148,6 +148,8 @@ def fetch_certificate_chain(
 
 def _describe_error(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
+        if error.reason == "WRONG_VERSION_NUMBER":  # the answer is not a TLS record
+            return "the port is open, but does not use TLS"
         return f"the TLS handshake failed ({error.reason or 'no reason'})"
     return "timed out" if isinstance(error, TimeoutError) else str(error.strerror or error)
 

@@ -4,7 +4,7 @@ import http.client
 import re
 import shlex
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 
@@ -13,6 +13,7 @@ import msgspec
 
 from broker.cli.commands.certificates.services import server_config, shared_port
 from broker.cli.context import CLIContext
+from broker.cli.node.certificates import read_leaf_summary, read_leaf_use
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
@@ -20,9 +21,10 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import check_socket, control
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.deploy.service import list_configs
 from broker.display import proxy_configs
 from broker.errors import ConflictError, MeshError
-from broker.host import listeners
+from broker.host import listeners, service_files
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
@@ -38,6 +40,7 @@ OPEN_TIMEOUT_MS = 10_000
 ANSWER_TIMEOUT_S = 5.0
 PERMITTED_LENGTH_MAX = 4_000
 """The list is part of a request line, which the check limits to 8 KiB."""
+_PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 _HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[A-Za-z0-9_][A-Za-z0-9._@+-]*")
 
 
@@ -124,8 +127,9 @@ def check(
             lambda: _is_answering(address) or None, OPEN_TIMEOUT_MS if is_starting else 0
         )
     )
-    configuration = ""
+    configuration = directory = ""
     if proxy:
+        directory = _find_deployed_directory(ctx, proxy, target, is_public=is_public)
         configuration = proxy_configs.render(
             proxy,
             name=target.host,
@@ -135,6 +139,7 @@ def check(
             permitted=permitted,
             endpoints=server_config.list_nginx_endpoints(NGINX_CONFIG, target.port),
             is_public=is_public,
+            directory=directory,
         )
     sites = ctx.settings.check.sites
     result = TrustCheckResult(address, is_serving, sites, changed, configuration)
@@ -142,7 +147,7 @@ def check(
         ctx.screen.print_json_at_end("trust-check", to_json_value(result))
     elif proxy:
         sys.stdout.write(configuration)
-        _print_certificate_step(ctx, proxy, target, is_public=is_public)
+        _print_certificate_step(ctx, proxy, target, directory, is_public=is_public)
         _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
     else:
         rows = [("revocation check", address or "off")]
@@ -249,9 +254,36 @@ def _is_answering(address: str) -> bool:
         return False
 
 
-def _print_certificate_step(
+def _find_deployed_directory(
     ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget, *, is_public: bool
+) -> str:
+    """Return where a service already delivers the site's certificate to this proxy, or ""."""
+    if is_public:
+        return ""
+    places = []
+    with suppress(MeshError, OSError):
+        directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
+        for config in list_configs(directory):
+            # The node can write this path, and it goes into a configuration that root reads.
+            if config.server != proxy or not _PLAIN_PATH.fullmatch(config.place):
+                continue
+            file = directory / config.label / "live" / "cert.pem"
+            if read_leaf_use(file) == "server" and site.host in read_leaf_summary(file).names:
+                places.append(config.place)
+    usual = proxy_configs.get_certificate_directory(site.host)
+    return usual if usual in places else next(iter(places), "")
+
+
+def _print_certificate_step(
+    ctx: CLIContext,
+    proxy: str,
+    site: probe_target.TLSProbeTarget,
+    deployed_directory: str,
+    *,
+    is_public: bool,
 ) -> None:
+    if deployed_directory:
+        return
     label = proxy_configs.get_service_label(site.host, is_public=is_public)
     options = (
         f"--to {proxy_configs.get_certificate_directory(site.host, is_public=is_public)} "

@@ -147,6 +147,7 @@ def print_next_steps(
     instructions: presets.Instructions,
 ) -> int:
     """Say what keeps the service from using its certificate, and return the exit status."""
+    sys.stdout.flush()  # in a pipe, the result would come between the advice and its lines
     for code, warning in unit_warnings.find(config):
         ctx.screen.warn(code, warning, config.label)
     if access_problem := destination.find_access_problem(config):
@@ -169,7 +170,22 @@ def print_next_steps(
         _print_reload_test(ctx, config)
     elif report.detail:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+        _print_unit_steps(ctx, config, report)
     return Exit.ATTENTION if report.detail or access_problem else Exit.OK
+
+
+def _print_unit_steps(
+    ctx: CLIContext, config: ServiceCertificateConfig, report: DeploymentReport
+) -> None:
+    """Say what a program without a preset needs, as far as that is the same for all."""
+    if ctx.json or not config.server or report.state == "served" or report.fails_crl_test:
+        return
+    files = KEYSTORE if config.pkcs12 else "fullchain.pem and key.pem"
+    ctx.screen.print_note(
+        f"If {config.unit} does not read {files} from {report.place} yet, set that in its "
+        "configuration, and restart it."
+    )
+    _print_reload_test(ctx, config)
 
 
 def _print_instructions(
