@@ -65,7 +65,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     ),
     "cert edit": (
         "cert edit wiki --add-name docs.home.arpa",
-        "cert edit wiki --probe 8443",
+        "cert edit wiki --probe-interval 10m",
     ),
     "cert grant": ("cert grant web --to nas --name web.home.arpa",),
     "login revoke": ("login revoke alice --dry-run",),

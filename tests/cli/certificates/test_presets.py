@@ -409,3 +409,8 @@ def test_traefik_advice_fits_the_router(tmp_path, text, topics):
     preset = replace(presets.load("debian")["traefik"], config_dir=str(tmp_path))
     advice = preset.build_instructions(ServiceCertificateConfig("web"), ["wiki.lan"]).advice
     assert {topic for topic in TRAEFIK_TOPICS if topic in advice} == topics
+
+
+def test_advice_for_an_added_name_points_to_the_existing_site(instruct):
+    steps = instruct("nginx", "listen 443 ssl; server_name wiki.lan;", name="docs.lan wiki.lan")
+    assert ("wiki.lan" in steps.advice, "docs.lan" in steps.advice) == (True, False)

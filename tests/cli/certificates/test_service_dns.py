@@ -195,3 +195,12 @@ def test_open_asks_before_opening_a_port(
     result = certmesh("open", *words, typed=f"{typed}\n")
     assert json.loads(console.asked[0].body)["https"] is https
     assert (f"ssh -L 7641:127.0.0.1:7641 {HOST}" in result.err) is not bool(https or display)
+
+
+def test_edit_repeats_the_records_only_if_they_may_have_changed(certmesh, member):
+    edit, docs = ("cert", "edit", "wiki"), "docs.home.internal"
+    certmesh(*ADD)
+    done = certmesh(*edit, "--key", "p384")
+    assert (done.status, HOST in done.err) == (Exit.OK, False)
+    member.names = (WIKI, docs)
+    assert f"{docs}. A {HOST}" in certmesh(*edit, "--add-name", docs).err

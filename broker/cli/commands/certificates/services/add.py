@@ -278,7 +278,7 @@ def apply(
         output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
         for change in changes:
             ctx.screen.line(f"changed {change}")
-        dns.print_notes(ctx, service)
+        _print_dns_notes(ctx, service, request, previous, config, names)
     if not request.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, names, leaf)
     report = _warn_about_dropped_probes(ctx, config, report)
@@ -321,6 +321,20 @@ def _warn_about_dropped_probes(
         return report
     ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
     return replace(report, detail="")
+
+
+def _print_dns_notes(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    request: Request,
+    previous: ServiceCertificateConfig | None,
+    config: ServiceCertificateConfig,
+    names: tuple[str, ...],
+) -> None:
+    """An edit needs other records only if it adds a name, or probes another address."""
+    keeps_probes = previous is not None and previous.probes == config.probes
+    if names or not (request.is_edit and keeps_probes):
+        dns.print_notes(ctx, service)
 
 
 def _plan(

@@ -183,7 +183,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if missing := [name for name in names if name not in known]:
             lines = f"server_name {' '.join(missing)};\n"
         if known and all(virtual_hosts.has_https_site(sites, name) for name in known):
-            return self.where_https, lines
+            return self.where_https.replace("{names}", " ".join(sorted(known))), lines
         advice = [self.where]
         if self.syntax == "nginx":
             lines = "".join(f"listen {one} ssl;\n" for one in endpoints) + lines
