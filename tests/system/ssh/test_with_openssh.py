@@ -372,7 +372,9 @@ def test_renewal_and_revocation_survive_a_killed_primary_and_a_partition(net: SS
 
     eventually(is_replicated, READY_S)
     net.lab.isolate_host("atlas")
-    assert atlas.run("ssh", "revoke", "gina", "--yes", "--wait", "0s").returncode == 8
+    # The others count as offline after three seconds, which the command may need to start.
+    reach = json.loads(atlas.run("ssh", "revoke", "gina", "--yes", "--wait", "0s").stdout)
+    assert {*reach["lacking"], *reach["away"]} >= {"birch", "cedar"}
     net.sh("atlas", f"kill -KILL $(cat {atlas.home}/run/supervisord.pid)")
     eventually(lambda: birch.node().role == "primary", READY_S)
     net.replace_host_key("cedar")
