@@ -196,7 +196,7 @@ def reported(monkeypatch):
 
 
 @pytest.mark.long
-def test_released_commands_judge_the_whole_report_only_with_wait(real_mesh, certmesh, reported):
+def test_released_commands_keep_their_exit_statuses(real_mesh, certmesh, reported):
     login.enable(real_mesh["atlas"])
     login.sign_in(real_mesh["atlas"])
     for command, part in (
@@ -207,15 +207,10 @@ def test_released_commands_judge_the_whole_report_only_with_wait(real_mesh, cert
         (f"ssh revoke --host --key SHA256:{'A' * 43}", "ssh_clients"),
     ):
         reported.clear()
-        for reach, options, status in (
-            (Reach(ignoring=("nas",)), "", Exit.OK),
-            (Reach(lacking=("nas",)), "--wait 0s", Exit.WAITING),
-            (Reach(away=("nas",)), "--wait 20s", Exit.OK),
-            (None, "--wait 20s", Exit.OK),
-        ):
+        for reach in (Reach(ignoring=("nas",)), Reach(away=("nas",)), None):
             reported[part] = reach
-            done = certmesh(*command.split(), *options.split(), "--yes")
-            assert done.status == status, (command, reach, done.err)
+            done = certmesh(*command.split(), "--wait", "20s", "--yes")
+            assert done.status == Exit.OK, (command, reach, done.err)
 
 
 @pytest.mark.parametrize("command", ["login block", "ssh revoke"])

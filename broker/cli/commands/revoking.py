@@ -17,8 +17,6 @@ from broker.display.duration import Duration
 from broker.runtime.exit_codes import Exit
 
 _WAIT_HELP = "Wait up to DUR for the online hosts to enforce it, or else exit with status 8"
-SSH_WAIT = Duration(15_000)
-"""How long the commands that always wait for SSH servers do so without `--wait`."""
 DRY_RUN_OPTION = click.option(
     "--dry-run", is_flag=True, help="Show what would be revoked, and change nothing."
 )
@@ -59,19 +57,6 @@ def get_exit_status(
         reaches.append(parts["key_holders"])
     is_pending = any(one is None or _is_unenforced(one) for one in reaches)
     return Exit.WAITING if is_pending else Exit.OK
-
-
-def get_lenient_exit_status(
-    report: dict[str, Any], verifiers: Iterable[Verifier], wait: Duration | None
-) -> int:
-    """Judge only the verifiers that have a report, for commands that had `--wait` in 0.4.0.
-
-    They succeed with a primary that is too old to report, and scripts may rely on that.
-    """
-    if wait is None:
-        return Exit.OK
-    reaches = filter(None, (report["enforcement"][verifier] for verifier in verifiers))
-    return Exit.WAITING if any(map(_is_unenforced, reaches)) else Exit.OK
 
 
 def _is_unenforced(reach: dict[str, Any]) -> bool:

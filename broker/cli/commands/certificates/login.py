@@ -268,16 +268,16 @@ def _format_access(roles: tuple[str, ...], view: wire.PeopleView) -> str:
 @click.option("--force", is_flag=True, help="Block PERSON even if the CA has no record of them.")
 @ssh_revoke.REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@revoking.WAIT_OPTION
+@ssh_revoke.WAIT_OPTION
 @pass_session
 def block(
-    ctx: CLIContext, *, person: str, force: bool, reason: str, dry_run: bool, wait: Duration | None
+    ctx: CLIContext, *, person: str, force: bool, reason: str, dry_run: bool, wait: Duration
 ) -> int:
     """Revoke a person's certificates and refuse further sign-ins.
 
     PERSON is a label from `login list`, an email address or a user name. Every account that has
-    used it is blocked. Without --wait, exits with status 8 if an online SSH server does not enforce
-    the block within 15 seconds. Run the command again to check.
+    used it is blocked. Exits with status 8 if an online SSH server does not enforce the block yet.
+    Run the command again to check.
     """
     api, request = ctx.create_api_client(), wire.BlockPerson(person, reason, force)
     check = replace(request, dry_run=True)
@@ -287,9 +287,8 @@ def block(
     if plan.changed:
         ctx.confirm(f"Block {_list_labels(plan)} and revoke their certificates?")
     answer = api.call(request)
-    limit = revoking.SSH_WAIT if wait is None else wait
-    report = enforcement.Report(ctx, limit.ms, has_match=answer.accounts != ())
-    answer = replace(answer, hosts=ssh_revoke.wait_for_hosts(lambda: api.call(check).hosts, limit))
+    report = enforcement.Report(ctx, wait.ms, has_match=answer.accounts != ())
+    answer = replace(answer, hosts=ssh_revoke.wait_for_hosts(lambda: api.call(check).hosts, wait))
     if not ctx.json:
         revoked = format_count(answer.revoked, "certificate")
         ctx.screen.line(
@@ -315,8 +314,7 @@ def block(
     payload = report.finish(["proxies"], person)
     if ctx.json:
         ctx.screen.print_json("login-block", to_json_value(answer) | payload)
-    ssh_status = ssh_revoke.get_exit_status(answer.hosts)
-    return ssh_status or revoking.get_lenient_exit_status(payload, ["proxies"], wait)
+    return ssh_revoke.get_exit_status(answer.hosts)
 
 
 def _print_block_plan(ctx: CLIContext, plan: wire.PersonBlockAnswer) -> int:

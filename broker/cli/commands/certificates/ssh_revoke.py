@@ -36,7 +36,7 @@ WAIT_OPTION = revoking.DEFAULT_WAIT_OPTION
 @click.option("--force", is_flag=True, help="Revoke LABEL even if the CA has no record of it.")
 @REASON_OPTION
 @revoking.DRY_RUN_OPTION
-@revoking.WAIT_OPTION
+@WAIT_OPTION
 @pass_session
 def revoke(
     ctx: CLIContext,
@@ -47,13 +47,12 @@ def revoke(
     force: bool,
     reason: str,
     dry_run: bool,
-    wait: Duration | None,
+    wait: Duration,
 ) -> int:
     """Permanently revoke all certificates and keys of a user, or one key.
 
-    Without --wait, exits with status 8 if an online SSH server does not enforce the revocation
-    within 15 seconds. Run the command again to check. Status 3 means that the revocation list had
-    no room for the keys.
+    Exits with status 8 if an online SSH server does not enforce the revocation yet, and with 3 if
+    the revocation list had no room for the keys. Run the command again to check.
     """
     if bool(label) == bool(key):
         raise click.UsageError("specify either LABEL or --key")
@@ -90,9 +89,8 @@ def revoke(
         ctx.confirm(_format_question(plan, label, host=host), "nothing was revoked")
     # Repeating a label's revocation extends it to certificates that the CA may have lost since.
     send(dry_run=False)
-    limit = revoking.SSH_WAIT if wait is None else wait
-    report = enforcement.Report(ctx, limit.ms, has_match=has_match)
-    answer = replace(wait_for_hosts(lambda: send(dry_run=True), limit), already=plan.already)
+    report = enforcement.Report(ctx, wait.ms, has_match=has_match)
+    answer = replace(wait_for_hosts(lambda: send(dry_run=True), wait), already=plan.already)
     if not ctx.json:
         _print_revocation(ctx, answer, label, host=host)
     report_omissions(ctx, answer, label)
@@ -106,7 +104,7 @@ def revoke(
     if ctx.json:
         payload |= {"changed": not plan.already}
         ctx.screen.print_json("ssh-revoke", to_json_value(answer) | payload)
-    return get_exit_status(answer) or revoking.get_lenient_exit_status(payload, verifiers, wait)
+    return get_exit_status(answer)
 
 
 def _list_other_verifiers(

@@ -166,13 +166,13 @@ def revoke(
     reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_host=answer.host)
     if not dry_run:
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
-    status: int = Exit.OK
+    status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
     if ctx.json:
         _report_open_invite(ctx, answer)
         _report_ca_key(ctx, answer)
         report: dict[str, Any] = {}
         if not dry_run:
-            report, status = _report_enforcement(ctx, reporter, answer, wait)
+            report = _report_enforcement(ctx, reporter, answer)
         ctx.screen.print_json(
             "member-revoke",
             to_json_value(answer) | {"changed": revoked is not None, "dry_run": dry_run} | report,
@@ -183,7 +183,7 @@ def revoke(
     for fingerprint in answer.ssh_keys:
         ctx.screen.line(f"SSH host key {fingerprint} {verb}")
     if not dry_run:
-        _, status = _report_enforcement(ctx, reporter, answer, wait)
+        _report_enforcement(ctx, reporter, answer)
         if answer.ssh_keys:
             enforcement.note_machines_without_node(ctx, "host-krl")
     for fingerprint in answer.unproven_ssh_keys:
@@ -278,8 +278,8 @@ def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     wait_ms = 0 if wait is None else wait.ms
     reporter = enforcement.Report(ctx, wait_ms, revoked_host=answer.host)
     answer = wait_until_nodes_enforce_revocation(ctx, answer, wait_ms)
-    report, status = _report_enforcement(ctx, reporter, answer, wait)
-    report["complete"] = not answer.lacking and status == Exit.OK
+    report = _report_enforcement(ctx, reporter, answer)
+    report["complete"] = not answer.lacking
     if ctx.json:
         ctx.screen.print_json("member-reach", to_json_value(answer) | report)
     return Exit.OK if report["complete"] else Exit.WAITING
@@ -404,12 +404,10 @@ def wait_until_nodes_enforce_revocation(
 
 
 def _report_enforcement(
-    ctx: CLIContext, report: enforcement.Report, answer: RevocationAnswer, wait: Duration | None
-) -> tuple[dict[str, Any], int]:
-    """Return the JSON field and the exit status."""
+    ctx: CLIContext, report: enforcement.Report, answer: RevocationAnswer
+) -> dict[str, Any]:
     report.add("nodes", Reach(answer.enforced_by, answer.lacking, answer.away), answer.members)
     if answer.standbys and not ctx.json:
         count = "1 standby" if answer.standbys == 1 else f"{answer.standbys} standbys"
         ctx.screen.line(f"replicated to {answer.standbys_durable} of {count}")
-    details = report.finish(["proxies"], answer.host)
-    return details, revoking.get_lenient_exit_status(details, ["nodes", "proxies"], wait)
+    return report.finish(["proxies"], answer.host)
