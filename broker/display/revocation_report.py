@@ -73,6 +73,12 @@ def merge_access(entries: Iterable[wire.Access]) -> list[wire.Access]:
     return list(merged.values())
 
 
+def format_access(access: wire.Access, person: str = "") -> str:
+    """Name an entry, and its owner unless that is the person whom the output is about."""
+    owner = "" if access.person in {"", person.lower()} else f" (owned by {access.person})"
+    return f"{access.what} {access.name}{owner}"
+
+
 def describe_unmatched_block(label: str, command: CommandFormat = _PLAIN) -> Problem:
     text = (
         f"no known account has used {label}, so the person may still have access under "

@@ -125,6 +125,8 @@ def _plan(primary: Primary, request: wire.EndAccess) -> wire.EndAccessAnswer:
         blocked=view.blocked,
         gap=view.gap,
         needs_attention=bool(unmatched) or may_sign_in,
+        allowed_kinds=allowed,
+        sessions=_of_kind(found, AccessKind.SESSION),
     )
 
 

@@ -42,6 +42,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, dict=True, eq=False):
     body_types: Mapping[str, Any]
     timeout_ms: int
     idempotent: bool
+    strict: bool
 
     @cached_property
     def reply(self) -> type[Reply]:
@@ -82,6 +83,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True, dict=True, eq=False):
             module=self.request.__module__,
             namespace={"__doc__": self.request.__doc__},
             kw_only=True,
+            forbid_unknown_fields=self.strict,
         )
 
     def _describe_body_field(self, field: msgspec.structs.FieldInfo) -> tuple[str, Any, Any]:
@@ -125,6 +127,7 @@ def endpoint(  # noqa: PLR0913 (one parameter per property of a route)
     body_types: Mapping[str, Any] | None = None,
     timeout_ms: int = TIMEOUT_MS,
     idempotent: bool = True,
+    strict: bool = False,
 ) -> Callable[[C], C]:
     """Return a decorator that exposes an `APIRequest` in the admin API. It can be stacked.
 
@@ -140,6 +143,7 @@ def endpoint(  # noqa: PLR0913 (one parameter per property of a route)
         timeout_ms: How long the console waits for the broker.
         idempotent: Whether a POST supports `Idempotency-Key`. Pass False if the broker does not
             store its reply.
+        strict: Whether to refuse unknown fields in the body, such as a misspelled `dry_run`.
     """
     method, template = route.split()
     parameters = [part[1:-1] for part in template.split("/") if part.startswith("{")]
@@ -157,6 +161,7 @@ def endpoint(  # noqa: PLR0913 (one parameter per property of a route)
             body_types=body_types or {},
             timeout_ms=timeout_ms,
             idempotent=idempotent,
+            strict=strict,
         )
         # Stacked decorators run from the bottom up. Keep them in the order of the source.
         ENDPOINTS.insert(len(ENDPOINTS) - len(list_endpoints(cls)), declared)

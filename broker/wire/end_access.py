@@ -5,6 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from broker.wire import ids
+from broker.wire.access import AccessKind
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Reply
 from broker.wire.enforcement import Access, RecordGap
@@ -19,6 +20,7 @@ Names = Annotated[tuple[ids.Text, ...], Meta(max_length=NAMES_MAX)]
     "End a person's access, as far as the caller may. Supports dry_run.",
     scope="admin",
     path={"name": "person"},
+    strict=True,
 )
 class EndAccess(APIRequest["EndAccessAnswer"], frozen=True, tag="end-access"):
     """End what a person owns, and what has exactly their name or one in `also`. Idempotent.
@@ -43,7 +45,8 @@ class EndAccessAnswer(Reply, frozen=True, tag="end-access-answer"):
 
     `unrecorded` are names that are revoked too, in case the CA has lost their records. `similar`
     was not chosen, `forbidden` is beyond the caller's rights, and `servers` are hosts and services,
-    which never end here. `kept` matched `keep`.
+    which never end here. `kept` matched `keep`. `allowed_kinds` are those that the caller may end.
+    `sessions` of the dashboard may outlast the rest; the revocation report lists those that do.
 
     `unmatched` names found nothing. `may_sign_in` says that no block is known to cover the person;
     `blocked` are similar people who have one. `problems` are revocations that failed or fell
@@ -67,3 +70,5 @@ class EndAccessAnswer(Reply, frozen=True, tag="end-access-answer"):
     changed: bool = False
     has_match: bool = False
     needs_attention: bool = False
+    allowed_kinds: tuple[AccessKind, ...] = ()
+    sessions: tuple[Access, ...] = ()

@@ -7,7 +7,7 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.errors import NotPrimaryError
+from broker.errors import MeshError, NotPrimaryError
 from broker.wire import access as wire
 from broker.wire.api import APIRequest
 from broker.wire.base import Reply
@@ -89,6 +89,16 @@ def set_owner(ctx: CLIContext, *, name: str, person: str, none: bool, kind: str 
         return
     state = f"belongs to {change.person}" if change.person else "has no owner"
     ctx.screen.line(f"the {wire.KIND_NOUNS[change.access_kind]} {change.name} {state}")
+
+
+def find_device_owner(ctx: CLIContext, name: str) -> str:
+    """Return a device's owner, or an empty string if it has none or the primary cannot say."""
+    try:
+        found = ctx.create_api_client().call(ListAccess(name)).access
+    except MeshError:
+        return ""
+    devices = {one.name: one.person for one in found if one.kind is wire.AccessKind.DEVICE}
+    return devices.get(name, "")
 
 
 def _call(ctx: CLIContext, request: APIRequest[R]) -> R:

@@ -113,9 +113,10 @@ def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
         if access.host
         else f": {ctx.format_command(renamed_commands.to_current(access.command))}"
     )
+    entry = revocation_report.format_access(access)
     ctx.screen.report(
         ProblemCode.ACCESS_REMAINS,
-        f"the {access.what} {access.name} still has access; if that should end too{command}",
+        f"the {entry} still has access; if that should end too{command}",
         access.name,
     )
 

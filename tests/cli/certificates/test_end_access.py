@@ -5,6 +5,7 @@ import pytest
 from broker.cli.api.client import APIClient
 from broker.errors import NotFoundError
 from broker.node import gaps
+from broker.roster import sessions
 from broker.wire.access import AccessKind, OwnerChange, SetOwner
 from broker.wire.end_access import EndAccess, EndAccessAnswer
 from broker.wire.enforcement import GetRevocationReport, RevocationReport
@@ -102,3 +103,29 @@ def test_older_primary_yields_the_same_report(real_broker, certmesh, monkeypatch
     monkeypatch.setattr(APIClient, "call", lack_route)
     assert expected["other_access"]
     assert certmesh(*revoke).body["enforcement"] == expected
+
+
+@pytest.mark.parametrize("option", ["--dry-run", "--yes"])
+def test_access_of_somebody_else_is_shown_with_its_owner(real_broker, certmesh, option):
+    owners = {"anna": "bob", "ipad": "anna@example.org"}
+    for label, person in owners.items():
+        issue(real_broker, label)
+        set_owner(real_broker, label, person)
+    done = certmesh("login", "revoke", "anna", option)
+    for label, person in owners.items():
+        assert f"{label} (owned by {person})" in done.out + done.err
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_plan_lists_a_dashboard_session(certmesh, monkeypatch):
+    monkeypatch.setattr(sessions, "iter_in_mesh", lambda *_: [("birch", "anna"), ("cedar", "bob")])
+    plan = certmesh("login", "revoke", "anna", "--dry-run").out
+    assert ("birch" in plan, "cedar" in plan) == (True, False)
+
+
+def test_device_is_shown_with_its_owner(real_broker, certmesh):
+    issue(real_broker, "ipad")
+    set_owner(real_broker, "ipad", "anna")
+    certmesh("token", "create", "ipad", "--owner", "bob")
+    shown = certmesh("device", "show", "ipad").out
+    assert ("anna" in shown, "bob" in shown) == (True, False)

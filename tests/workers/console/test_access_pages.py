@@ -8,7 +8,10 @@ from urllib.parse import urlencode
 
 import pytest
 
+from broker.errors import MalformedMessageError
+from broker.wire.api import get_endpoint
 from broker.wire.approval import JoinApprovalRequest
+from broker.wire.end_access import EndAccess
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
@@ -17,6 +20,7 @@ from tests.support.mesh.in_process_broker import make_csr
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
 from workers.console.dashboard_auth import hash_token
 from workers.console.site.render import TemplateRenderer
+from workers.shared.httpserver.routes import decode_json_body
 
 pytestmark = pytest.mark.long
 END_ANNA = "/access/end?name=anna&report=person"
@@ -133,3 +137,26 @@ def test_pages_say_which_wildcard_browsers_reject(site: PermanentDashboard, monk
         pages["device"] = fetch(site, admin, f"/guests/{label}")
         warned = {name for name, page in pages.items() if "*.apps.home.arpa" in page}
         assert warned == (set(pages) if warns else set())
+
+
+def test_access_of_somebody_else_is_shown_with_its_owner(site: PermanentDashboard) -> None:
+    admin = site.grant("alice", "admin")
+    add_device(site, "anna", "bob")
+    add_device(site, "pixel", "anna@example.org")
+    plan = fetch(site, admin, "/access/end?name=anna")
+    result = fetch(site, admin, END_ANNA, confirmed="device:anna")
+    for page in (plan, result):
+        assert re.findall(r"owned by ([\w@.]+)", page) == ["bob", "anna@example.org"]
+
+
+def test_similar_token_gets_a_command_instead_of_a_checkbox(site: PermanentDashboard) -> None:
+    plan = fetch(site, site.grant("alice", "admin"), "/access/end?name=anna@example.org")
+    assert "token revoke deploy" in plan
+    assert 'name="confirmed"' not in plan
+
+
+def test_misspelled_dry_run_is_refused() -> None:
+    body = get_endpoint(EndAccess).body
+    assert decode_json_body(b'{"dry_run": true}', body).dry_run
+    with pytest.raises(MalformedMessageError, match="dry-run"):
+        decode_json_body(b'{"dry-run": true}', body)

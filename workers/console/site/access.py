@@ -20,8 +20,6 @@ from workers.shared.httpserver.routes import (
 )
 
 NOUNS = {**wire.KIND_NOUNS, wire.AccessKind.SIGN_IN: "sign-in"}
-SELECTABLE_KINDS = (wire.AccessKind.DEVICE, wire.AccessKind.SIGN_IN)
-"""Other kinds get no checkbox, because the broker does not end them for a session."""
 
 
 class EndAccessForm(Body, frozen=True):
@@ -53,7 +51,7 @@ def _build_dry_run(request: HTTPRequest) -> EndAccess:
 async def _preview(request: HTTPRequest, broker: BrokerRequester) -> Content:
     answer = await broker.ask(validate_request(_build_dry_run(request)), EndAccessAnswer)
     reason = request.body.reason if isinstance(request.body, EndAccessForm) else ""
-    selectable = [one for one in answer.similar if one.kind in SELECTABLE_KINDS]
+    selectable = [one for one in answer.similar if one.kind in answer.allowed_kinds]
     unchosen = (*answer.forbidden, *answer.similar, *answer.servers)
     return {
         **_describe(answer),

@@ -170,7 +170,7 @@ def make_json_response(reply: Message | Body, _request: HTTPRequest | None = Non
 
 
 def decode_json_body(raw: bytes, kind: type[B]) -> B:
-    """Decode a JSON request body, ignoring unknown fields.
+    """Decode a JSON request body, ignoring unknown fields unless `kind` forbids them.
 
     An empty body is treated as `{}`, so that the error names the missing fields.
 

@@ -19,6 +19,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.display import revocation_report
 from broker.display.duration import Duration
+from broker.display.revocation_report import format_access
 from broker.errors import (
     ConflictError,
     MalformedMessageError,
@@ -144,20 +145,22 @@ def _note_consequences(ctx: CLIContext, plan: EndAccessAnswer) -> None:
 
 
 def _ask_about_similar(ctx: CLIContext, plan: EndAccessAnswer) -> tuple[str, ...]:
-    added = [one for one in plan.similar if ask_yes_no(ctx, f"Include the {one.what} {one.name}?")]
+    added = [one for one in plan.similar if ask_yes_no(ctx, f"Include the {format_access(one)}?")]
     return tuple(one.key for one in (*plan.access, *added))
 
 
 def _print_plan(ctx: CLIContext, plan: EndAccessAnswer) -> None:
     for one in plan.access:
-        ctx.screen.line(f"to end: {one.what} {one.name}")
+        ctx.screen.line(f"to end: {format_access(one, plan.person)}")
     for one in plan.unrecorded:
         ctx.screen.line(f"to end, in case it exists: {one.what} {one.name}")
     for one in plan.similar:
         option = f"--also {shlex.quote(one.name)}, or spare it with --keep"
-        ctx.screen.line(f"uncertain: {one.what} {one.name} (include it with {option})")
+        ctx.screen.line(f"uncertain: {format_access(one)} (include it with {option})")
     for one in (*plan.forbidden, *plan.servers):
-        ctx.screen.line(f"to keep: {one.what} {one.name}")
+        ctx.screen.line(f"to keep: {format_access(one, plan.person)}")
+    for one in plan.sessions:
+        ctx.screen.line(f"may remain: {format_access(one)} on {one.host}")
 
 
 def _print_result(ctx: CLIContext, answer: EndAccessAnswer) -> None:
@@ -166,7 +169,7 @@ def _print_result(ctx: CLIContext, answer: EndAccessAnswer) -> None:
         if one.kind is AccessKind.SIGN_IN:
             ctx.screen.line(f"blocked {one.name} from signing in")
         else:
-            ctx.screen.line(f"ended the access of the {one.what} {one.name}")
+            ctx.screen.line(f"ended the access of the {format_access(one, answer.person)}")
     for one in answer.unrecorded:
         if one.name not in doubtful:
             ctx.screen.line(f"revoked, in case it exists: {one.what} {one.name}")

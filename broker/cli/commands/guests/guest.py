@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.certfiles.output_file import OutputFormat
 from broker.cli.api import service_grants
-from broker.cli.commands.access import owner_option
+from broker.cli.commands.access import find_device_owner, owner_option
 from broker.cli.commands.guests.invite import invite
 from broker.cli.commands.guests.output import (
     below_option,
@@ -397,6 +397,8 @@ def _print_guest(
         ("state", f"{state}: {entry.reason}" if entry.reason else state),
         ("use", entry.use),
     ]
+    if person := find_device_owner(ctx, entry.label):
+        rows.append(("owner", person))
     rows.append(("names", ", ".join(entry.names) or "-"))
     if entry.below:
         rows.append(("subdomains of", ", ".join(entry.below)))
