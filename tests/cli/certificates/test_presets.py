@@ -414,3 +414,11 @@ def test_traefik_advice_fits_the_router(tmp_path, text, topics):
 def test_advice_for_an_added_name_points_to_the_existing_site(instruct):
     steps = instruct("nginx", "listen 443 ssl; server_name wiki.lan;", name="docs.lan wiki.lan")
     assert ("wiki.lan" in steps.advice, "docs.lan" in steps.advice) == (True, False)
+
+
+def test_nginx_is_not_told_to_listen_on_the_port_of_another_program(instruct, monkeypatch):
+    sockets = {443: [ip_address(0)], 8443: [ip_address(0)]}
+    monkeypatch.setattr(listeners, "list_addresses", lambda port: sockets.get(port, []))
+    printed = instruct("nginx", "listen 80; server_name wiki.lan;")
+    assert (printed.setup, printed.site_lines) == ("", "")
+    assert printed.advice.endswith("cert edit web --probe 8444")

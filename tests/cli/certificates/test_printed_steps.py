@@ -1,5 +1,6 @@
 """The printed steps fit the services that a host already has."""
 
+import re
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -86,3 +87,25 @@ def test_port_that_still_speaks_http_is_explained():
             target, [target.host], DOCS, timeout_s=30, total_s=60
         )
     assert "does not use TLS" in problem
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "is_used"),
+    [
+        ("*.home.internal", {"unit": "traefik"}, True),
+        ("wiki.home.internal", {"root_command": ("touch", "/etc/traefik/tls.yml")}, True),
+        ("wiki.home.internal", {"container": "edge", "probes": ("tcp://127.0.0.1:443",)}, True),
+        ("wiki.home.internal", {"container": "app", "probes": ("tcp://127.0.0.1:8123",)}, False),
+        (DOCS, {"unit": "traefik"}, False),
+    ],
+)
+def test_protected_site_replaces_no_service(
+    certmesh, member_home, settings, name, options, is_used
+):
+    worker = ServiceCertHarness(member_home, settings)
+    worker.names = (name,)
+    worker.add()
+    worker.configure(place="/srv/tls", **options)
+    done = certmesh("trust", "check", "--for", "traefik", "--site", "wiki.home.internal")
+    assert f"{'/srv/tls' if is_used else '/etc/ssl/certmesh/wiki-2'}/key.pem" in done.out
+    assert re.findall(r"cert add (\S+)", done.err) == ([] if is_used else ["wiki-2"])

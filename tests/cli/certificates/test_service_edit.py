@@ -1,12 +1,14 @@
 """`cert edit` changes only what it is given, and never lets the node decide what root does."""
 
 import errno
+import re
 import shlex
 import shutil
 import tomllib
 from contextlib import nullcontext
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -28,6 +30,7 @@ from broker.cli.service import (
 )
 from broker.deploy.containers import Container, State
 from broker.deploy.messages import Destination
+from broker.deploy.sites import SITES_FILE, Site
 from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import ServiceReleased
@@ -274,3 +277,18 @@ def test_protected_site_ends_with_its_name(wiki, worker, certmesh, home, monkeyp
     assert (WIKI not in wiki.read_leaf().names) == is_released
     sites = tomllib.loads(file.read_text())["check"]["sites"]
     assert sites == ([other] if is_released else [own, other])
+
+
+def test_printed_remedy_undoes_an_edit(wiki, certmesh):
+    certmesh(*EDIT, "--pkcs12")
+    notes = certmesh("cert", "edit", "wiki", "--unset", "pkcs12").err
+    (remedy,) = re.findall("cert edit .*", notes)
+    assert certmesh(*remedy.split()).status == Exit.OK
+    assert wiki.read_config().pkcs12
+
+
+def test_show_leaves_out_ordinary_sites(wiki, certmesh):
+    sites = [Site(WIKI, 1), Site(WIKI, 2, is_required=True), Site(WIKI, 3, result="admits_revoked")]
+    (wiki.path / SITES_FILE).write_bytes(msgspec.json.encode(sites))
+    for options, ports in (((), ["2", "3"]), (("--verbose",), ["1", "2", "3"])):
+        assert re.findall(rf"{WIKI}:(\d)", certmesh("cert", "show", "wiki", *options).out) == ports

@@ -4,16 +4,14 @@ import http.client
 import re
 import shlex
 import sys
-from contextlib import closing, suppress
-from itertools import count
+from contextlib import closing
 from pathlib import Path
 
 import click
 import msgspec
 
-from broker.cli.commands.certificates.services import server_config, shared_port
+from broker.cli.commands.certificates.services import proxy_service, server_config, shared_port
 from broker.cli.context import CLIContext
-from broker.cli.node.certificates import read_leaf_summary, read_leaf_use
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.settings_change import change_settings, print_settings_change_notes
@@ -21,10 +19,9 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import check_socket, control
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.deploy.service import list_configs
 from broker.display import proxy_configs
 from broker.errors import ConflictError, MeshError
-from broker.host import listeners, service_files
+from broker.host import listeners
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
@@ -35,12 +32,10 @@ from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 DEFAULT_ADDRESS = "127.0.0.1:7649"
 EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
 NGINX_CONFIG = Path("/etc/nginx/nginx.conf")
-OTHER_PORT = 8443
 OPEN_TIMEOUT_MS = 10_000
 ANSWER_TIMEOUT_S = 5.0
 PERMITTED_LENGTH_MAX = 4_000
 """The list is part of a request line, which the check limits to 8 KiB."""
-_PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 _HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[A-Za-z0-9_][A-Za-z0-9._@+-]*")
 
 
@@ -127,9 +122,9 @@ def check(
             lambda: _is_answering(address) or None, OPEN_TIMEOUT_MS if is_starting else 0
         )
     )
-    configuration = directory = ""
+    configuration = ""
     if proxy:
-        directory = _find_deployed_directory(ctx, proxy, target, is_public=is_public)
+        service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
         configuration = proxy_configs.render(
             proxy,
             name=target.host,
@@ -139,7 +134,7 @@ def check(
             permitted=permitted,
             endpoints=server_config.list_nginx_endpoints(NGINX_CONFIG, target.port),
             is_public=is_public,
-            directory=directory,
+            directory=service.directory,
         )
     sites = ctx.settings.check.sites
     result = TrustCheckResult(address, is_serving, sites, changed, configuration)
@@ -147,7 +142,7 @@ def check(
         ctx.screen.print_json_at_end("trust-check", to_json_value(result))
     elif proxy:
         sys.stdout.write(configuration)
-        _print_certificate_step(ctx, proxy, target, directory, is_public=is_public)
+        _print_certificate_step(ctx, proxy, target, service, is_public=is_public)
         _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
     else:
         rows = [("revocation check", address or "off")]
@@ -169,7 +164,7 @@ def check(
 
 def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget) -> None:
     if not ctx.yes and (harm := shared_port.find_harm(proxy, site.port)):
-        free = next(port for port in count(OTHER_PORT) if not listeners.list_addresses(port))
+        free = server_config.find_free_port()
         raise ConflictError(
             f"this site would break another one: {harm}",
             hint=f"give it its own port with --site {site.host}:{free}, or add --yes to go ahead",
@@ -254,46 +249,25 @@ def _is_answering(address: str) -> bool:
         return False
 
 
-def _find_deployed_directory(
-    ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget, *, is_public: bool
-) -> str:
-    """Return where a service already delivers the site's certificate to this proxy, or ""."""
-    if is_public:
-        return ""
-    places = []
-    with suppress(MeshError, OSError):
-        directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
-        for config in list_configs(directory):
-            # The node can write this path, and it goes into a configuration that root reads.
-            if config.server != proxy or not _PLAIN_PATH.fullmatch(config.place):
-                continue
-            file = directory / config.label / "live" / "cert.pem"
-            if read_leaf_use(file) == "server" and site.host in read_leaf_summary(file).names:
-                places.append(config.place)
-    usual = proxy_configs.get_certificate_directory(site.host)
-    return usual if usual in places else next(iter(places), "")
-
-
 def _print_certificate_step(
     ctx: CLIContext,
     proxy: str,
     site: probe_target.TLSProbeTarget,
-    deployed_directory: str,
+    service: proxy_service.Choice,
     *,
     is_public: bool,
 ) -> None:
-    if deployed_directory:
-        return
-    label = proxy_configs.get_service_label(site.host, is_public=is_public)
-    options = (
-        f"--to {proxy_configs.get_certificate_directory(site.host, is_public=is_public)} "
-        f"--user {'root' if proxy == 'nginx' else proxy} --reload {proxy}"
-    )
-    if is_public:
+    label, user = service.label, "root" if proxy == "nginx" else proxy
+    options = f"--to {service.directory} --user {user} --reload {proxy}"
+    if service.exists:
+        if service.container:
+            ctx.screen.print_note(
+                f"if {service.container} mounts {service.directory} at another path, use that one"
+            )
+    elif is_public:
         name = f"{label}.{load_own_membership(ctx).server_name.partition('.')[2]}"
         add = ctx.format_command(f"cert add {label} --name {name} {options}")
         ctx.screen.print_note(f"to deliver the CA certificates that verify clients: {add}")
-        ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
     else:
         host = listeners.choose_address(site.port, "127.0.0.1")
         probe = advertised_addresses.join_host_port(host, site.port).removeprefix("127.0.0.1:")
@@ -302,11 +276,18 @@ def _print_certificate_step(
         )
         ctx.screen.print_note(f"if the site has no certificate yet: {add}")
         ctx.screen.print_note("if it has one from a public CA, add --public to keep that")
+    if is_public:
+        ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
 
 
 def _print_next_steps(
     ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget, *, is_restricted: bool
 ) -> None:
+    if proxy == "nginx" and server_config.is_taken_from_nginx(NGINX_CONFIG, site.port):
+        ctx.screen.print_note(
+            f"port {site.port} is in use, but not by a site in {NGINX_CONFIG}; for that nginx, "
+            f"use --site {site.host}:{server_config.find_free_port()}"
+        )
     if not is_restricted:
         ctx.screen.print_note("every host and client certificate passes; to name some, add --allow")
     if site.url in ctx.settings.check.sites:

@@ -122,6 +122,7 @@ def show(ctx: CLIContext, target: str) -> int:
             row["sites"] = [site_rows.to_json(site, now) for site in sites]
         ctx.screen.print_json_at_end("cert-show-service", row)
     else:
+        shown = [site for site in sites or () if ctx.verbose or site_rows.is_worth_showing(site)]
         ctx.screen.print_label_value_pairs(
             [
                 ("service", row["service"]),
@@ -131,7 +132,7 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("valid until", row["not_after"] or "-"),
                 ("files", row["files"] or "-"),
                 *([("command", row["add_command"])] if "add_command" in row else ()),
-                *(site_rows.to_row(site, now) for site in sites or ()),
+                *(site_rows.to_row(site, now) for site in shown),
                 *([("last request", row["refusal"])] if row.get("refusal") else ()),
             ]
         )

@@ -21,6 +21,10 @@ def format_repeated_option(option: str, values: Iterable[str]) -> str:
     return " ".join(f"{option} {shlex.quote(value)}" for value in values)
 
 
+def _format_edit(ctx: CLIContext, label: str, options: str) -> str:
+    return ctx.format_command(f"cert edit {label} {options}")
+
+
 def print_result(
     ctx: CLIContext,
     service: certs.ServiceFiles,
@@ -43,7 +47,8 @@ def print_result(
         ctx.screen.line(f"{TRUSTSTORE} has the mesh's root, and the same password")
     elif config.pkcs12:
         ctx.screen.print_note(
-            f"the existing {TRUSTSTORE} is not managed; to change that, delete it and repeat this"
+            f"the existing {TRUSTSTORE} is not managed; to change that, delete it and run: "
+            f"{_format_edit(ctx, label, '--pkcs12')}"
         )
     for site in config.reset_crl_test:
         what = site if ":" in site else f"every name on port {site}"
@@ -52,14 +57,16 @@ def print_result(
         )
     if config.restart and config.crl_reload is None:
         ctx.screen.print_note(
-            "a revocation does not restart it; if it checks client certificates, add --crl-reload"
+            "a revocation does not restart it; if it checks client certificates, run: "
+            f"{_format_edit(ctx, label, '--crl-reload')}"
         )
     if report.state == "served" and not report.fails_crl_test:
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
         if remark := read_last_deployment_result(service.path).detail:
             ctx.screen.print_note(remark)
     elif config.destination.has_reload and not config.probes and not _is_probe_given():
-        ctx.screen.print_note("to check that the service really serves it, add --probe PORT")
+        command = _format_edit(ctx, label, "--probe PORT")
+        ctx.screen.print_note(f"to check that the service really serves it: {command}")
 
 
 def _is_probe_given() -> bool:
@@ -78,10 +85,10 @@ def warn_about_ineffective_options(
     has_dns_name = any(is_dns_name(name.removeprefix("*.")) for name in names)
     kept = [n for n in leaf.names if n not in names and (has_dns_name or not is_dns_name(n))]
     if names and kept:
+        command = _format_edit(ctx, label, format_repeated_option("--remove-name", kept))
         warnings.append(
             f"{label} keeps {', '.join(kept)}, because removing a name revokes the certificate in "
-            "use; to do so, repeat this command with "
-            f"{format_repeated_option('--remove-name', kept)}"
+            f"use; to do so, run: {command}"
         )
     if config.use and (use := service.read_use()) not in {"", config.use}:
         warnings.append(
@@ -106,8 +113,8 @@ def warn_about_copies(
     elif previous is not None and previous.pkcs12 and not config.pkcs12:
         ctx.screen.warn(
             ProblemCode.SERVICE_FILES_ABANDONED,
-            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, repeat this "
-            "command with --pkcs12",
+            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, run: "
+            f"{_format_edit(ctx, config.label, '--pkcs12')}",
             config.label,
         )
     if previous and previous.has_reload and not config.has_reload:
@@ -116,7 +123,8 @@ def warn_about_copies(
         ctx.screen.warn(
             ProblemCode.SERVICE_KEY_SHARED,
             "the key is readable by the node's own group, which other services may share; to "
-            "give it to this service alone, use --user USER or --user :GROUP",
+            "give it to this service alone, run: "
+            f"{_format_edit(ctx, config.label, '--user USER')}",
             config.label,
         )
 
@@ -133,7 +141,8 @@ def _warn_about_rsa_only_ciphers(
             ctx.screen.warn(
                 ProblemCode.SERVICE_PROBLEM,
                 f"{url} serves this certificate only with TLS 1.3, because it allows no ECDSA "
-                "cipher suite; for older clients, repeat this command with --key rsa2048",
+                "cipher suite; for older clients, run: "
+                f"{_format_edit(ctx, config.label, '--key rsa2048')}",
                 config.label,
             )
 
@@ -166,8 +175,7 @@ def print_next_steps(
         return Exit.ATTENTION
     needs_settings = (report.detail and not report.fails_crl_test) or result.is_unverified
     if preset and needs_settings and not ctx.json:
-        _print_instructions(ctx, preset, report.detail, instructions)
-        _print_reload_test(ctx, config)
+        _print_instructions(ctx, config, preset, report.detail, instructions)
     elif report.detail:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
         _print_unit_steps(ctx, config, report)
@@ -189,7 +197,11 @@ def _print_unit_steps(
 
 
 def _print_instructions(
-    ctx: CLIContext, preset: str, problem: str, instructions: presets.Instructions
+    ctx: CLIContext,
+    config: ServiceCertificateConfig,
+    preset: str,
+    problem: str,
+    instructions: presets.Instructions,
 ) -> None:
     lines = instructions.setup or instructions.site_lines + instructions.settings
     if not problem:
@@ -199,7 +211,9 @@ def _print_instructions(
     if ctx.verbose and instructions.reason:
         ctx.screen.print_note(f"{instructions.reason}.")
     ctx.screen.print_note(instructions.advice)
-    ctx.screen.print_multiline(lines)
+    if lines:
+        ctx.screen.print_multiline(lines)
+        _print_reload_test(ctx, config)
 
 
 def _print_reload_test(ctx: CLIContext, config: ServiceCertificateConfig) -> None:

@@ -125,7 +125,14 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return a sample if it cannot disturb this server, and otherwise only the settings."""
         dns_names = [n for n in names if is_dns_name(n.removeprefix("*."))] or [config.label]
         port = parse_tls_probe_target(config.probes[0] if config.probes else self.probe).port
-        endpoints = server_config.list_nginx_endpoints(Path(self.config_file), port)
+        config_file = Path(self.config_file)
+        if self.syntax == "nginx" and server_config.is_taken_from_nginx(config_file, port):
+            return Instructions(
+                f"Another program listens on port {port}. To get the lines for a free port, run: "
+                f"certmesh cert edit {config.label} --probe {server_config.find_free_port()}",
+                reason=f"Port {port} is already in use",
+            )
+        endpoints = server_config.list_nginx_endpoints(config_file, port)
         values = {
             "label": config.label,
             "directory": config.place,

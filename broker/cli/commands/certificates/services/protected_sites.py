@@ -30,19 +30,19 @@ def _serves(service: Service, url: str) -> bool:
     site = parse_tls_probe_target(url)
     if service.label == get_service_label(site.host, is_public=True):
         return True
-    has_name = _covers(service.names, site.host)
+    has_name = covers(service.names, site.host)
     ports = {parse_tls_probe_target(probe).port for probe in service.probes}
     # The configuration from `trust check` reads the files of the service with this label.
     return has_name and (site.port in ports or service.label == get_service_label(site.host))
 
 
-def _covers(names: Sequence[str], host: str) -> bool:
+def covers(names: Sequence[str], host: str) -> bool:
     return host in names or f"*.{host.partition('.')[2]}" in names
 
 
 def is_removed(host: str, removed: Sequence[str], kept: Sequence[str]) -> bool:
     """Return whether a site has lost the last name that covered it."""
-    return _covers(removed, host) and not _covers(kept, host)
+    return covers(removed, host) and not covers(kept, host)
 
 
 def list_removed(sites: Sequence[str], removed: Sequence[str], kept: Sequence[str]) -> list[str]:

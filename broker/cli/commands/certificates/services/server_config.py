@@ -8,6 +8,7 @@ import glob
 import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +16,7 @@ from broker.host import listeners
 from broker.settings.advertised_addresses import join_host_port
 
 FILES_MAX, FILE_BYTES_MAX = 2_000, 4 << 20
+OTHER_PORT = 8443
 _COMMENT = re.compile(r"(?:^|(?<=[\s;]))#.*")
 _INCLUDE = re.compile(
     r"""(?:^|[;{}])[ \t]*include(optional|_dir)?\s+["']?([^;"'\n]+)""", re.IGNORECASE | re.MULTILINE
@@ -71,6 +73,20 @@ def build_name_pattern(names: Sequence[str]) -> str:
         forms.append(re.escape(name).replace(r"\*", r"[\w.-]+"))
         forms += (rf"\*?\.{re.escape('.'.join(labels[i:]))}" for i in range(len(labels)))
     return rf"(?<![\w.*/@-])(?:{'|'.join(forms)})(?![\w.-])"
+
+
+def find_free_port() -> int:
+    return next(port for port in count(OTHER_PORT) if not listeners.list_addresses(port))
+
+
+def is_taken_from_nginx(config_file: Path, port: int) -> bool:
+    """Return whether another program has the port, so that nginx could not start with it."""
+    try:
+        files = read(config_file)
+    except OSError:
+        return False
+    is_configured = locate(files, rf"""\blisten\s+["']?(\S*:)?{port}\b""")
+    return not is_configured and bool(listeners.list_addresses(port))
 
 
 def list_nginx_endpoints(config_file: Path, port: int) -> list[str]:

@@ -46,6 +46,11 @@ def to_json(site: Site, now: int) -> dict[str, Any]:
     }
 
 
+def is_worth_showing(site: Site) -> bool:
+    """Return False for an ordinary site, which is not known to ask for client certificates."""
+    return site.is_required or site.result not in {"untested", "public", "unreachable"}
+
+
 def to_row(site: Site, now: int) -> tuple[str, str]:
     notes = "CRL test required" if site.is_required else "CRL test not required"
     if site.tested_at:
