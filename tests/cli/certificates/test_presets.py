@@ -422,3 +422,25 @@ def test_nginx_is_not_told_to_listen_on_the_port_of_another_program(instruct, mo
     printed = instruct("nginx", "listen 80; server_name wiki.lan;")
     assert (printed.setup, printed.site_lines) == ("", "")
     assert printed.advice.endswith("cert edit web --probe 8444")
+
+
+def test_advice_names_a_wildcard_instead_of_the_service(instruct):
+    site = "listen 80; server_name *.apps.lan;"
+    assert "*.apps.lan" in instruct("nginx", site, name="*.apps.lan").advice
+
+
+@pytest.mark.parametrize(
+    ("program", "text", "unrouted"),
+    [
+        ("caddy", "wiki.lan {\n}", ["docs.lan"]),
+        ("caddy", "https://docs.lan {\n}", []),
+        ("caddy", "import sites/*", []),
+        ("nginx", "server_name wiki.lan; # docs.lan", ["docs.lan"]),
+        ("nginx", "server_name *.lan;", []),
+        ("mosquitto", "listener 8883", []),
+    ],
+)
+def test_names_without_a_site_are_found(tmp_path, program, text, unrouted):
+    (tmp_path / "main").write_text(text)
+    preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
+    assert preset.list_names_without_site(["docs.lan", "192.0.2.1"]) == unrouted

@@ -72,9 +72,13 @@ def test_port_can_be_reset_apart_from_one_required_site():
     require_known_sites(config, config, None)
 
 
-@pytest.mark.parametrize(("arguments", "notes"), [([], 1), (["--probe=none"], 0)])
-def test_probe_is_advised_unless_it_was_declined(arguments, notes):
+@pytest.mark.parametrize(
+    ("arguments", "is_edit", "notes"), [([], False, 1), (["--probe=none"], False, 0), ([], True, 0)]
+)
+def test_probe_is_advised_unless_it_was_declined(arguments, is_edit, notes):
     ctx, config = MagicMock(), ServiceCertificateConfig("web", unit="nginx")
     with click.Command("add", params=[click.Option(["--probe"])]).make_context("add", arguments):
-        output.print_result(ctx, MagicMock(), config, MagicMock(), MagicMock(), is_new=True)
+        output.print_result(
+            ctx, MagicMock(), config, MagicMock(), MagicMock(), is_new=True, is_edit=is_edit
+        )
     assert ctx.screen.print_note.call_count == notes

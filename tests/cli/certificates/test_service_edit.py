@@ -292,3 +292,12 @@ def test_show_leaves_out_ordinary_sites(wiki, certmesh):
     (wiki.path / SITES_FILE).write_bytes(msgspec.json.encode(sites))
     for options, ports in (((), ["2", "3"]), (("--verbose",), ["1", "2", "3"])):
         assert re.findall(rf"{WIKI}:(\d)", certmesh("cert", "show", "wiki", *options).out) == ports
+
+
+def test_renewal_of_an_unserved_certificate_prints_one_serial(wiki, certmesh, monkeypatch):
+    status = wiki.read_status()
+    unserved = replace(status, report=replace(status.report, state="stale", serial=""))
+    monkeypatch.setattr(ServiceFiles, "read_status", lambda _: unserved)
+    monkeypatch.setattr(ServiceFiles, "wait", lambda *_: status)
+    done = certmesh("cert", "renew", "wiki")
+    assert (done.status, "->" in done.out) == (Exit.OK, False)

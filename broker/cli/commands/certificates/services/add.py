@@ -275,10 +275,13 @@ def apply(
         schema = "cert-edit" if request.is_edit else "cert-add"
         ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
     else:
-        output.print_result(ctx, service, config, status, leaf, is_new=leaf != before)
+        output.print_result(
+            ctx, service, config, status, leaf, is_new=leaf != before, is_edit=request.is_edit
+        )
         for change in changes:
             ctx.screen.line(f"changed {change}")
         _print_dns_notes(ctx, service, request, previous, config, names)
+        output.print_names_without_site(ctx, request.preset, report, before, leaf)
     if not request.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, names, leaf)
     report = _warn_about_dropped_probes(ctx, config, report)

@@ -250,7 +250,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     elif dry_run:
         ctx.screen.line(f"would renew {label} ({short_serial(before.serial)})")
     elif wait:
-        serials = f"{short_serial(before.serial)} -> {short_serial(after.serial)}"
+        serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
         ctx.screen.line(f"{label} renewed: {serials}, {judge_report(after)}")
     else:
         ctx.screen.line(f"requested renewal of {label}")

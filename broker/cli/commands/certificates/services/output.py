@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from broker.cli.commands.certificates.services import certs, changes, destination, presets
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import unit_warnings
 from broker.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
 from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
@@ -33,6 +34,7 @@ def print_result(
     leaf: LeafSummary,
     *,
     is_new: bool,
+    is_edit: bool,
 ) -> None:
     label, names, report = config.label, ", ".join(leaf.names), status.report
     ctx.screen.line(
@@ -64,9 +66,29 @@ def print_result(
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
         if remark := read_last_deployment_result(service.path).detail:
             ctx.screen.print_note(remark)
-    elif config.destination.has_reload and not config.probes and not _is_probe_given():
+    elif config.destination.has_reload and not config.probes and not (is_edit or _is_probe_given()):
         command = _format_edit(ctx, label, "--probe PORT")
         ctx.screen.print_note(f"to check that the service really serves it: {command}")
+
+
+def print_names_without_site(
+    ctx: CLIContext,
+    preset: str | None,
+    report: DeploymentReport,
+    before: LeafSummary | None,
+    leaf: LeafSummary,
+) -> None:
+    """A server may present the certificate for a new name, and answer with an empty page."""
+    if preset is None or before is None or report.state != "served":
+        return
+    added = [name for name in leaf.names if name not in before.names]
+    with run_as_root_if_started_as_root():
+        names = presets.load()[preset].list_names_without_site(added)
+    if names:
+        ctx.screen.print_note(
+            f"no site of {preset} lists {', '.join(names)}; add that to the site's names, "
+            f"and reload {preset}"
+        )
 
 
 def _is_probe_given() -> bool:

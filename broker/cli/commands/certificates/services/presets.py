@@ -140,6 +140,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "config_dir": self.config_dir,
             "port": port,
             "name": next(filter(is_dns_name, dns_names), config.label),
+            "site": dns_names[0],
             "names": " ".join(dns_names),
             "addresses": ", ".join(f"{name}:{port}" for name in dns_names),
             "ipv6": self.ipv6.format(port=port) if listeners.has_ipv6_loopback() else "",
@@ -164,6 +165,24 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return Instructions(
             f"Paste these lines into {shell}. {self.effect.format(**values)}", setup, settings
         )
+
+    def list_names_without_site(self, names: Sequence[str]) -> list[str]:
+        """Return the DNS names that a web server's configuration is known not to mention."""
+        if not self.syntax and self.proxy != "caddy":
+            return []
+        try:
+            files = server_config.read(Path(self.config_file))
+        except OSError:
+            return []
+        if server_config.locate(files, r"\bimport\s|\{\$"):  # Caddy's imports and variables
+            return []
+        files = [file._replace(text=file.text.replace("://", " ")) for file in files]
+        return [
+            name
+            for name in names
+            if is_dns_name(name.removeprefix("*."))
+            and not server_config.locate(files, server_config.build_name_pattern([name]))
+        ]
 
     def _choose_advice(self, names: Sequence[str], port: int) -> str:
         if self.proxy == "caddy":

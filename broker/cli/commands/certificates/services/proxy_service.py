@@ -63,7 +63,7 @@ def _reaches_proxy(config: ServiceCertificateConfig, proxy: str, port: int) -> b
     ports = {parse_tls_probe_target(probe).port for probe in config.probes}
     if port in ports and not config.unit:  # a container or script can have any name
         return True
-    reload = (config.unit, *config.more_units, config.container)
+    reload: tuple[str, ...] = (config.unit, *config.more_units, config.container)
     if not config.container:  # an application's container may run its own nginx
         reload += (*config.command, *config.root_command)
     return proxy in re.findall(r"\w+", " ".join(reload))
