@@ -105,7 +105,7 @@ def iter_plan_warnings(plan: EndAccessAnswer, command: CommandFormat = _PLAIN) -
     for name in plan.unmatched:
         text = f"found no access to end for {name}"
         if any(one.name == name for one in plan.unrecorded):
-            text = f"the CA has no record of {name}; this revokes the name, in case it lost one"
+            text += "; this revokes the name, in case the CA has lost a record"
         yield Problem(ProblemCode.ACCESS_NOT_FOUND, text, name)
     if plan.may_sign_in:
         address = shlex.quote(person) if "@" in person else "ADDRESS"

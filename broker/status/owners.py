@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from broker import errors
 from broker.authority import owners
 from broker.core.batch import Batch
@@ -71,12 +73,38 @@ def _find(ledger: Ledger, request: wire.SetOwner, now: int) -> owners.Credential
 
 @handler(by=Service.CONSOLE, reads=True, forward=True)
 def list_owners(
-    roster: RosterState, _batch: Batch, caller: Caller, _request: wire.ListOwners
+    roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListOwners
 ) -> wire.OwnersView:
+    if request.name:
+        roster.node.require_key_holder_role()
+        named = tuple(
+            wire.OwnedAccess(kind, one.name, one.person)
+            for kind in wire.OWNABLE_KINDS
+            for one in owners.list_active(roster.ledger, kind, caller.now, request.name)
+        )
+        return wire.OwnersView(named, len(named))
     roster.node.require_active_primary_role()  # only it hears of every session
     entries = [*_iter_credentials(roster.ledger, caller.now), *_iter_people(roster, caller)]
+    entries = _attribute_dashboard_grants(roster.ledger, entries)
     entries.sort(key=lambda one: (not one.person, one.person, one.kind, one.name))
     return wire.OwnersView(tuple(entries[:ENTRIES_MAX]), len(entries))
+
+
+def _attribute_dashboard_grants(
+    ledger: Ledger, entries: list[wire.OwnedAccess]
+) -> list[wire.OwnedAccess]:
+    """List an unowned grant under the known person whose name it has, since it ends with them.
+
+    Recording every grant's name as its owner would hide `anna-laptop` from a search for `anna`.
+    """
+    people = {one.person for one in entries}
+    names = people.intersection(grant.label for grant in ledger.list_dashboard_grants())
+    return [
+        replace(one, person=one.person or one.name)
+        if one.kind is AccessKind.DEVICE and one.name in names
+        else one
+        for one in entries
+    ]
 
 
 def _iter_credentials(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:

@@ -62,9 +62,18 @@ class OwnerChange(Reply, frozen=True, tag="owner-change"):
     changed: bool
 
 
-@endpoint("GET /v1/owners", "List who has access, and with what.", scope="admin")
+@endpoint(
+    "GET /v1/owners", "List who has access, and with what.", scope="admin", fixed={"name": ""}
+)
+@endpoint("GET /v1/owners/{name}", "Show who owns a device, SSH user or API token.", scope="admin")
 class ListOwners(APIRequest["OwnersView"], frozen=True, tag="list-owners"):
-    """List client devices, owned servers, SSH users, API tokens, sign-ins and sessions."""
+    """List client devices, owned servers, SSH users, API tokens, sign-ins and sessions.
+
+    With `name`, list only the recorded owner of each device, SSH user and API token of that name.
+    A standby answers that itself.
+    """
+
+    name: Text = ""
 
 
 class OwnedAccess(Body, frozen=True):

@@ -130,7 +130,8 @@ MESH_SERVICE = msgspec.defstruct(
         ("not_after", TIME | None),
     ],
 )
-GUEST: Shape = (guests.GuestView, {})
+OWNER = {"person": make_optional_field_type(str | None)}
+GUEST: Shape = (guests.GuestView, OWNER)
 GUEST_CERTIFICATE: Shape = (
     None,
     {"guest": guests.GuestListEntry, "serial": str, "not_after": UnixSeconds, "files": list[str]}
@@ -228,8 +229,8 @@ ANSWERS: dict[str, Shape] = {
     "guest-invite": (acme.GuestEABCredentials, {"directory": str}),
     "guest-list": (None, {"guests": list[guests.GuestListEntry]}),
     "guest-show": GUEST,
-    "guest-names": (guests.GuestView, CHANGED),
-    "guest-grant": (guests.GuestView, CHANGED),
+    "guest-names": (guests.GuestView, CHANGED | OWNER),
+    "guest-grant": (guests.GuestView, CHANGED | OWNER),
     "guest-probe": (guests.GuestView, CHANGED),
     "guest-revoke": (
         None,

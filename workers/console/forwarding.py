@@ -43,7 +43,6 @@ A standby answers them itself if it cannot reach the primary.
 _REFUSALS = (
     errors.BadCredentialError,
     errors.BusyError,
-    errors.ForbiddenError,
     errors.NotAMemberError,
     errors.NotFoundError,  # an older release does not have the route
     errors.RevokedError,
@@ -194,6 +193,11 @@ class ForwardingClient:
         except errors.NotPrimaryError as error:
             raise _NotForwardedError(
                 error.detail, is_transient=True, retry_after_ms=error.retry_after_ms
+            ) from None
+        except errors.ForbiddenError as error:  # the key holders' releases differ
+            raise _NotForwardedError(
+                f"{error.detail}; if {primary.host} lacks this command or one of its options, "
+                "upgrade it and try again"
             ) from None
         except _REFUSALS as error:
             is_transient = isinstance(error, errors.BusyError)

@@ -91,14 +91,14 @@ def set_owner(ctx: CLIContext, *, name: str, person: str, none: bool, kind: str 
     ctx.screen.line(f"the {wire.KIND_NOUNS[change.access_kind]} {change.name} {state}")
 
 
-def find_device_owner(ctx: CLIContext, name: str) -> str:
-    """Return a device's owner, or an empty string if it has none or the primary cannot say."""
+def find_device_owner(ctx: CLIContext, name: str) -> str | None:
+    """Return an active device's owner, "" if it has none, or None if that is not known."""
     try:
-        found = ctx.create_api_client().call(ListAccess(name)).access
+        found = ctx.create_api_client().call(wire.ListOwners(name)).access
     except MeshError:
-        return ""
+        return None
     devices = {one.name: one.person for one in found if one.kind is wire.AccessKind.DEVICE}
-    return devices.get(name, "")
+    return devices.get(name)
 
 
 def _call(ctx: CLIContext, request: APIRequest[R]) -> R:

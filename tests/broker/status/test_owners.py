@@ -195,3 +195,20 @@ def test_owners_survive_a_restore(make_mesh):
     atlas = backup_helpers.restore_node_from_backup(mesh, backup, kit)
     backup_helpers.run_until_restored_node_is_primary(mesh, atlas, 600_000)
     assert find(atlas, "anna") == dict.fromkeys(CREATORS, "owned")
+
+
+def test_standby_knows_an_owner_without_the_primary(make_mesh):
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    add_each_kind(mesh["atlas"], "anna")
+    mesh.run(3_000)
+    mesh.partition("atlas", "birch")
+    view = mesh["birch"].ask(Service.CONSOLE, ListOwners("phone"), OwnersView)
+    assert [(one.name, one.person) for one in view.access] == [("phone", "anna")]
+
+
+def test_grant_with_exactly_an_owners_name_is_listed_as_theirs(atlas):
+    add_device(atlas, "pixel", "anna")
+    add_grant(atlas, "anna")
+    add_grant(atlas, "anna-laptop")
+    assert list_owners(atlas) == {"pixel": "anna", "anna": "anna", "anna-laptop": ""}

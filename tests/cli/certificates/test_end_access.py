@@ -6,6 +6,7 @@ from broker.cli.api.client import APIClient
 from broker.errors import NotFoundError
 from broker.node import gaps
 from broker.roster import sessions
+from broker.runtime.exit_codes import Exit
 from broker.wire.access import AccessKind, OwnerChange, SetOwner
 from broker.wire.end_access import EndAccess, EndAccessAnswer
 from broker.wire.enforcement import GetRevocationReport, RevocationReport
@@ -129,3 +130,19 @@ def test_device_is_shown_with_its_owner(real_broker, certmesh):
     certmesh("token", "create", "ipad", "--owner", "bob")
     shown = certmesh("device", "show", "ipad").out
     assert ("anna" in shown, "bob" in shown) == (True, False)
+    assert certmesh("device", "show", "ipad", "--json").body["person"] == "anna"
+
+
+def test_empty_person_is_refused_without_blaming_the_primary(real_broker, certmesh):
+    issue(real_broker, "ipad")
+    done = certmesh("login", "revoke", "", "--also", "ipad", "--yes")
+    assert (done.status, "upgrade" in done.err) == (Exit.CONFLICT, False)
+    assert list_remaining(real_broker, "ipad") == {"device:ipad"}
+
+
+def test_repetition_after_a_failover_does_not_deny_the_person(real_broker, certmesh, monkeypatch):
+    sign_user(real_broker, "anna", make_ssh_public_key())
+    monkeypatch.setattr(gaps, "find_open", lambda _: gaps.OpenGaps(unmerged=("birch",)))
+    end(real_broker, "anna")
+    done = certmesh("login", "revoke", "anna", "--dry-run")
+    assert (done.status, "no record of anna" in done.err) == (3, False)

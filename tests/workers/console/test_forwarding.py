@@ -503,3 +503,16 @@ def test_primary_does_not_wait_for_a_standby_that_is_off(
         mesh.run(atlas.broker.settings.failover.grace.ms + 1_000)
     verdict = atlas.ask(Service.CONSOLE, check, wire.ReplicationVerdict)
     assert (bool(verdict.warning), verdict.should_wait) == (True, False)
+
+
+def test_option_that_the_primary_lacks_is_refused_with_advice_to_upgrade(
+    mesh: InProcessMesh,
+) -> None:
+    def reject_unknown_field() -> None:
+        raise errors.ForbiddenError("the two hosts do not run the same release")
+
+    console = Console(mesh, "birch")
+    console.relay.before = reject_unknown_field
+    with pytest.raises(errors.NotPrimaryError) as refusal:
+        console.ask(INVITE, InviteView)
+    assert "upgrade" in refusal.value.detail

@@ -71,11 +71,11 @@ async def _find_owner(view: GuestView, broker: BrokerRequester) -> str | None:
     if view.guest.owner or view.guest.state != "active":
         return None
     try:
-        listed = await broker.ask(ListOwners(), OwnersView)
-    except MeshError:  # a standby shows the device also while the primary is down
+        listed = await broker.ask(ListOwners(view.guest.label), OwnersView)
+    except MeshError:  # the rest of the page is still useful
         return None
     owners = {one.name: one.person for one in listed.access if one.kind is AccessKind.DEVICE}
-    return owners.get(view.guest.label, None if listed.total > len(listed.access) else "")
+    return owners.get(view.guest.label, "")
 
 
 async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> Content:

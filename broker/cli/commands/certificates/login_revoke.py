@@ -74,6 +74,11 @@ def revoke(
     Exits with status 3 if access may remain or nothing matches, and otherwise with 8 if an online
     host does not enforce this yet.
     """
+    if not person:  # not a usage error, which would change the released exit status
+        raise ConflictError(
+            "PERSON is empty; nothing was revoked",
+            hint="give a name or an email address from: certmesh access list",
+        )
     if max(len(also), len(keep)) > NAMES_MAX:
         raise click.UsageError(f"give --also and --keep at most {NAMES_MAX} times each")
     api = ctx.create_api_client()

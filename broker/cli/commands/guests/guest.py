@@ -387,8 +387,9 @@ def _print_guest(
 ) -> None:
     problems = wildcards.check_guest(view, wall_clock_s(), has_new_domains=bool(new_domains))
     ctx.screen.report_all(problems)
+    person = find_device_owner(ctx, view.guest.label)
     if ctx.json:
-        ctx.screen.print_json(command, to_json_value(view) | fields)
+        ctx.screen.print_json(command, to_json_value(view) | fields | {"person": person})
         return
     entry, now = view.guest, wall_clock_s()
     state = _fetch_state_word(ctx, entry, now)
@@ -397,7 +398,7 @@ def _print_guest(
         ("state", f"{state}: {entry.reason}" if entry.reason else state),
         ("use", entry.use),
     ]
-    if person := find_device_owner(ctx, entry.label):
+    if person:
         rows.append(("owner", person))
     rows.append(("names", ", ".join(entry.names) or "-"))
     if entry.below:
