@@ -129,31 +129,51 @@ def judge_served_certificates(target: str, serial: str, first: ServedCertificate
     """
     seen = (first, *first.others)
     expected = [each for each in seen if each.serial == serial]
-    is_deployed = any(not each.problem or each.lacks_intermediate for each in expected)
     remarks = []
     for each in sorted(seen, key=lambda each: not each.problem):
-        audience = f" to {each.key_type} clients" if each.key_type else ""
-        audience += f" at {each.address}" if each.address else ""
-        partner = next((ours for ours in expected if ours.address == each.address), None)
+        partner = _find_at_address(expected, each.address)
         if partner is None and each.key_type:
             continue  # the default certificate at this address is the one to report
         if each is partner and not each.problem:
-            remarks += [f"{target}: {each.remark}"] if each.remark else []
+            if each.remark:
+                remarks.append(f"{target}: {each.remark}")
         elif partner is None or each is partner or _is_faulty_second_certificate(each, partner):
-            return ProbeResult(
-                target,
-                each.serial,
-                serial,
-                each.foreign_identity if each is not partner else "",
-                each.problem if partner is not None or not each.serial else "",
-                audience,
-                rollback_helps=not is_deployed,
-            )
+            return _build_failed_result(target, serial, each, expected)
         else:
+            audience = _describe_audience(each)
             remarks.append(
                 f"{target} also serves serial {each.serial[:16]} from {each.issuer}{audience}"
             )
     return ProbeResult(target, serial, serial, remark="; ".join(dict.fromkeys(remarks)))
+
+
+def _find_at_address(
+    certificates: Sequence[ServedCertificate], address: str
+) -> ServedCertificate | None:
+    return next((each for each in certificates if each.address == address), None)
+
+
+def _build_failed_result(
+    target: str, serial: str, faulty: ServedCertificate, expected: Sequence[ServedCertificate]
+) -> ProbeResult:
+    """Report `faulty`. `expected` has the target's certificates that do have `serial`."""
+    partner = _find_at_address(expected, faulty.address)
+    is_deployed = any(not each.problem or each.lacks_intermediate for each in expected)
+    return ProbeResult(
+        target,
+        faulty.serial,
+        serial,
+        faulty.foreign_identity if faulty is not partner else "",
+        faulty.problem if partner is not None or not faulty.serial else "",
+        _describe_audience(faulty),
+        rollback_helps=not is_deployed,
+    )
+
+
+def _describe_audience(served: ServedCertificate) -> str:
+    clients = f" to {served.key_type} clients" if served.key_type else ""
+    address = f" at {served.address}" if served.address else ""
+    return clients + address
 
 
 def _is_faulty_second_certificate(second: ServedCertificate, ours: ServedCertificate) -> bool:

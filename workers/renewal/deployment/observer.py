@@ -77,27 +77,41 @@ class Observer(msgspec.Struct):
         other certificates are not held up, unless `wait` is set.
         """
         unit = self._inspect() if self._is_inspection_due(state) else None
+        check = self._check_if_due(live, state, unit)
+        if unit is not None:
+            self._expects_running = unit == "running"
+        if check is None:
+            return None
+        probes = check.probes
+        was_silent = self.awaits_restart
+        self._grace_ms = None
+        if self._may_be_restarting(state, probes):
+            if wait:
+                probes = self._probe(live, wait=True, force=True)
+            elif check.ended_ms < check.grace_ms:
+                if unit is None and not was_silent:
+                    unit = self._inspect()
+                if unit != "crashing":
+                    self._grace_ms = check.grace_ms
+                    return None
+        return self._build_observation(state, probes, unit)
+
+    def _check_if_due(
+        self, live: LiveCertificate, state: State, unit: Activity | None
+    ) -> _Check | None:
+        """Use the check that was made ahead, or make one. A unit that is down forces a new one."""
         grace_ms = self._grace_ms or self.prober.start_deadline_ms()
         check = self._take_check_ahead(live)
         if unit in {"stopped", "crashing"}:
             check = self._check(live, grace_ms, force=True)
         elif check is None and self._is_probe_due(state):
             check = self._check(live, grace_ms, force=self._is_at_deadline(state))
-        if unit is not None:
-            self._expects_running = unit == "running"
-        if check is None:
-            return None
-        probes, was_silent = check.probes, self.awaits_restart
-        self._grace_ms = None
-        is_down = not all(probe.served_serial for probe in probes)
-        if is_down and self._may_be_restarting(state):
-            if wait:
-                probes = self._probe(live, wait=True, force=True)
-            elif check.ended_ms < check.grace_ms:
-                unit = unit or (None if was_silent else self._inspect())
-                if unit != "crashing":
-                    self._grace_ms = check.grace_ms
-                    return None
+        return check
+
+    def _build_observation(
+        self, state: State, probes: Sequence[ProbeResult], unit: Activity | None
+    ) -> Observation:
+        """Add the unit's activity where it matters. `unit` is None if it was not inspected yet."""
         if all(probe.served for probe in probes):
             # A service in a crash loop answers now and then, which is no recovery.
             is_current = state.progress.phase == "done" and not state.is_rolled_back
@@ -107,7 +121,9 @@ class Observer(msgspec.Struct):
             return Observation(probes=probes)
         return Observation(probes=probes, unit=unit or self._inspect_if_silent(probes))
 
-    def _may_be_restarting(self, state: State) -> bool:
+    def _may_be_restarting(self, state: State, probes: Sequence[ProbeResult]) -> bool:
+        if all(probe.served_serial for probe in probes):
+            return False
         return state.health.is_working and not (state.progress.is_pending or self.rules.is_device)
 
     def _get_interval_ms(self, state: State) -> int | None:

@@ -84,22 +84,15 @@ class ServiceCertManager:
         if not self._is_migrated:
             self._try_migrate_legacy_directory()
         labels = self._list_labels()
-        self._services = {label: s for label, s in self._services.items() if label in labels}
+        self._forget_removed(labels)
         if not labels:
             return None
-        if boottime_ms() >= self._policy_due_ms or has_once_flag():
-            self._renew_at, self._policy_due_ms = fetch_renew_at(), boottime_ms() + POLICY_CHECK_MS
+        self._refresh_policy_if_due(fetch_renew_at)
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
         with locks.lock_directory(self._directory, blocking=False) as acquired:
-            loaded = map(self._load_if_changed, labels if acquired else ())
-            services = [service for service in loaded if service and not service.is_withdrawn]
-            if services and trust_stats != self._trust_stats:
-                self._trust_stats = trust_stats
-                _copy_ahead_for_shared_units(services)
-                self._retry_if_host_renewed(services)
-            if any(service.was_check_slow for service in services):
-                probes = [run for service in services if (run := service.plan_probes_ahead())]
-                probe.run_together(probes, self._node.waiter)
+            services = self._load_active(labels) if acquired else []
+            self._handle_trust_change(services, trust_stats)
+            self._probe_ahead_if_slow(services)
             # A timer member has no next iteration to leave work to.
             until_ms = None if has_once_flag() else boottime_ms() + ITERATION_MS_MAX
             for service in self._iter_turns(services):
@@ -108,6 +101,32 @@ class ServiceCertManager:
                 if service.maintain(issue, trust_stats, self._renew_at):
                     on_change()
         return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
+
+    def _forget_removed(self, labels: list[str]) -> None:
+        self._services = {label: s for label, s in self._services.items() if label in labels}
+
+    def _refresh_policy_if_due(self, fetch_renew_at: Callable[[], float]) -> None:
+        if boottime_ms() >= self._policy_due_ms or has_once_flag():
+            self._renew_at = fetch_renew_at()
+            self._policy_due_ms = boottime_ms() + POLICY_CHECK_MS
+
+    def _load_active(self, labels: list[str]) -> list[renewer.ServiceRenewer]:
+        loaded = map(self._load_if_changed, labels)
+        return [service for service in loaded if service and not service.is_withdrawn]
+
+    def _handle_trust_change(
+        self, services: list[renewer.ServiceRenewer], trust_stats: tuple[str, ...]
+    ) -> None:
+        if services and trust_stats != self._trust_stats:
+            self._trust_stats = trust_stats
+            _copy_ahead_for_shared_units(services)
+            self._retry_if_host_renewed(services)
+
+    def _probe_ahead_if_slow(self, services: list[renewer.ServiceRenewer]) -> None:
+        """Run the due probes together, so that their timeouts do not add up."""
+        if any(service.was_check_slow for service in services):
+            probes = [run for service in services if (run := service.plan_probes_ahead())]
+            probe.run_together(probes, self._node.waiter)
 
     def _retry_if_host_renewed(self, services: list[renewer.ServiceRenewer]) -> None:
         """A new host certificate shows that the CA answers, and accepts this host again."""

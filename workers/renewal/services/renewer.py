@@ -407,39 +407,55 @@ class ServiceRenewer:
 
     def _iter_faults(self, record: Health | None) -> Iterator[reports.Fault]:
         """Yield what is wrong. The first fault decides the state of the service."""
-        if self._trust.error and (record is None or record.state != "failed"):
-            yield reports.Fault("failed", self._trust.step, self._trust.error)
-        elif self._trust.error and self._misses_revocations:  # the record has the same cause
-            yield reports.Fault("failed", self._trust.step, OLD_CRL)
-        if record is not None and record.detail and not record.is_working:
-            is_down, step = record.state == "installed", record.step or "reload"
-            is_paused = machine.has_given_up(self._state)
-            detail = reports.describe_failure(self._config, record, is_paused=is_paused)
-            yield reports.Fault("waiting" if is_down else record.state, step, detail, is_down)
-        hooks = self._hooks
-        crl_fault = reports.Fault("failed", "reload", self._sites.fault, fails_crl_test=True)
-        if record is None and crl_fault.text:
-            yield crl_fault  # this matters more than the missing certificate
-        if record is None and hooks.has_had_trust_files() and not self._can_deliver_trust_files():
-            yield reports.Fault("waiting", "issue", NO_CRL)
-        unissued: DeploymentState = "failed" if record else "waiting"
+        yield from self._iter_trust_faults(record)
+        if record is None:
+            yield from self._iter_crl_test_faults()  # they matter more than the missing certificate
+            if self._hooks.has_had_trust_files() and not self._can_deliver_trust_files():
+                yield reports.Fault("waiting", "issue", NO_CRL)
+        else:
+            yield from self._iter_deployment_faults(record)
         # A working service that waits for more names has not failed at any step.
         awaits_more = record is not None and self._issuance.awaits_approval()
-        names_error = (
-            format_error_with_hint(self._issuance.names_error) if self._issuance.names_error else ""
-        )
-        if self._renewal.error or (names_error and not awaits_more):
-            is_refused = self._issuance.is_withdrawn or isinstance(
-                self._issuance.names_error, REFUSALS
-            )
-            yield reports.Fault(
-                "failed" if is_refused else unissued, "issue", self._renewal.error or names_error
-            )
+        yield from self._iter_issuance_faults(record, awaits_more=awaits_more)
         if self._check.error:
             yield reports.Fault("failed", self._check.step, self._check.error)
-        if record is not None and crl_fault.text:
-            yield crl_fault
+        if record is not None:
+            yield from self._iter_crl_test_faults()
         if outage := self._missing_container or self._sites.silence:
             yield reports.Fault("waiting", "reload", outage, is_down=True)
         if awaits_more and not self._renewal.error:
-            yield reports.Fault("waiting", "", names_error)
+            yield reports.Fault("waiting", "", self._describe_names_error())
+
+    def _iter_trust_faults(self, record: Health | None) -> Iterator[reports.Fault]:
+        if not self._trust.error:
+            return
+        if record is None or record.state != "failed":
+            yield reports.Fault("failed", self._trust.step, self._trust.error)
+        elif self._misses_revocations:  # the record has the same cause
+            yield reports.Fault("failed", self._trust.step, OLD_CRL)
+
+    def _iter_deployment_faults(self, record: Health) -> Iterator[reports.Fault]:
+        if record.detail and not record.is_working:
+            is_down = record.state == "installed"
+            step = record.step or "reload"
+            is_paused = machine.has_given_up(self._state)
+            detail = reports.describe_failure(self._config, record, is_paused=is_paused)
+            yield reports.Fault("waiting" if is_down else record.state, step, detail, is_down)
+
+    def _iter_crl_test_faults(self) -> Iterator[reports.Fault]:
+        if text := self._sites.fault:
+            yield reports.Fault("failed", "reload", text, fails_crl_test=True)
+
+    def _iter_issuance_faults(
+        self, record: Health | None, *, awaits_more: bool
+    ) -> Iterator[reports.Fault]:
+        names_error = "" if awaits_more else self._describe_names_error()
+        if error := self._renewal.error or names_error:
+            issuance = self._issuance
+            is_refused = issuance.is_withdrawn or isinstance(issuance.names_error, REFUSALS)
+            state: DeploymentState = "failed" if is_refused or record else "waiting"
+            yield reports.Fault(state, "issue", error)
+
+    def _describe_names_error(self) -> str:
+        error = self._issuance.names_error
+        return format_error_with_hint(error) if error else ""
