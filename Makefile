@@ -13,6 +13,8 @@
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
 #   ARCH              amd64 or arm64 (this machine's) for `make deb`, `make rpm` and `make tar`
 #   REVISION          package revision (1); raise it to rebuild a version with newer components
+#   SIGNING_KEY       fingerprint of the GnuPG key for `make release`
+#   OUT               new directory for `make release` (dist/release-VERSION-REVISION)
 
 .DEFAULT_GOAL := help
 PYTHON ?=
@@ -28,6 +30,7 @@ JOBS ?= 3
 HEAP_PYTHON ?= 3.13
 ARCH :=
 REVISION := 1
+OUT :=
 BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.ok
 DEV := $(VENV)/.dev-ok
@@ -154,6 +157,10 @@ dist: $(RUNTIME) ## build the wheel, the source archive and all packages in ./di
 	@$(BIN)/python -m contrib.packages dist deb rpm tar --revision $(REVISION) --arch amd64 arm64
 	@$(BIN)/python -m hatchling build --directory dist
 	@cd dist && sha256sum certmesh[_-]* > SHA256SUMS
+
+.PHONY: release
+release: $(RUNTIME) ## build a directory to publish: packages, manual and an apt repository (needs SIGNING_KEY)
+	@$(BIN)/python -m contrib.packages.release --revision $(REVISION) --out="$$OUT"
 
 .PHONY: dist-check
 dist-check: dist $(DEV) ## install the files in ./dist and a git URL, and run each (needs root)
