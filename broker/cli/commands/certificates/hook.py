@@ -115,19 +115,7 @@ def add(
     if is_systemctl := polkit.is_grantable(command):
         options["user"] = hook_problems.choose_user_for_systemctl(ctx.settings, options["user"])
     polkit.check_hook_can_run_as_user(ctx.settings, options["user"])
-    entry: dict[str, object] = {"name": name, "command": list(command)}
-    timeout: Duration | None = options["timeout"]
-    default_events = usual_events(command)
-    optional = {
-        # List a reload's default events, so the file shows that it also runs on revocation.
-        "event": list(
-            options["event"] or (default_events if default_events == RELOAD_EVENTS else ())
-        ),
-        "timeout": format_duration_exact(timeout.ms) if timeout else "",
-        "user": options["user"],
-        "retries": options["retries"],
-    }
-    entry |= {key: value for key, value in optional.items() if value}
+    entry = _build_entry(name, command, options)
     previous = next((hook for hook in ctx.settings.hook if hook.name == name), None)
     probes = options["probes"]
     replace = options["replace"] or (is_systemctl and _differs_only_in_root_user(ctx, entry))
@@ -142,18 +130,8 @@ def add(
     _warn_about_closed_probe_ports(ctx, probes)
     if previous is not None and previous.command != command and not dry_run:
         _remove_polkit_rule(ctx, previous)
-    if os.geteuid() == 0 and not options["user"] and ctx.settings.node.hook_user != "root":
-        hook_user = ctx.settings.node.hook_user
-        ctx.screen.print_note(
-            f"the hook runs as {hook_user}; use --user root if it needs root privileges"
-        )
-    try:
-        if (grant := polkit.find_polkit_grant_for_command(ctx.settings, command)) and not dry_run:
-            ctx.screen.print_note(
-                polkit.install_polkit_rule_for_hook(ctx.home, name, grant).description
-            )
-    except MeshError as error:  # the hook is already saved, so only warn
-        ctx.screen.warn(ProblemCode.POLKIT_RULE_FAILED, f"{error.detail}: {error.hint}", name)
+    _note_default_user(ctx, options["user"])
+    _install_polkit_rule(ctx, name, command, dry_run=dry_run)
     if not dry_run:
         _warn_if_hook_cannot_run(ctx, _get_hook(ctx, name))
     outcome = "added" if previous is None else "updated"
@@ -163,6 +141,45 @@ def add(
     _print_hook_change_result(
         ctx, "hook-add", name, message, changed=change.changed, dry_run=dry_run
     )
+
+
+def _build_entry(
+    name: str, command: tuple[str, ...], options: Mapping[str, Any]
+) -> dict[str, object]:
+    """Return the `[[hook]]` table, without the options that were not given."""
+    entry: dict[str, object] = {"name": name, "command": list(command)}
+    timeout: Duration | None = options["timeout"]
+    default_events = usual_events(command)
+    optional = {
+        # List a reload's default events, so the file shows that it also runs on revocation.
+        "event": list(
+            options["event"] or (default_events if default_events == RELOAD_EVENTS else ())
+        ),
+        "timeout": format_duration_exact(timeout.ms) if timeout else "",
+        "user": options["user"],
+        "retries": options["retries"],
+    }
+    return entry | {key: value for key, value in optional.items() if value}
+
+
+def _note_default_user(ctx: CLIContext, user: str) -> None:
+    if os.geteuid() == 0 and not user and ctx.settings.node.hook_user != "root":
+        hook_user = ctx.settings.node.hook_user
+        ctx.screen.print_note(
+            f"the hook runs as {hook_user}; use --user root if it needs root privileges"
+        )
+
+
+def _install_polkit_rule(
+    ctx: CLIContext, name: str, command: tuple[str, ...], *, dry_run: bool
+) -> None:
+    try:
+        if (grant := polkit.find_polkit_grant_for_command(ctx.settings, command)) and not dry_run:
+            ctx.screen.print_note(
+                polkit.install_polkit_rule_for_hook(ctx.home, name, grant).description
+            )
+    except MeshError as error:  # the hook is already saved, so only warn
+        ctx.screen.warn(ProblemCode.POLKIT_RULE_FAILED, f"{error.detail}: {error.hint}", name)
 
 
 def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> bool:

@@ -188,22 +188,8 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
         "host-krl": ssh_formats.encode_krl(trust.hosts),
         "user-krl": ssh_formats.encode_krl(trust.users),
     }[what]
-    if what == "known-hosts" and not ctx.json:
-        ctx.screen.print_note(
-            "append these lines to ~/.ssh/known_hosts2 on the client; in ~/.ssh/known_hosts, they "
-            "break Paramiko"
-        )
-        ctx.screen.print_note(
-            "ssh may then report a changed key for a host that it knows only by an ECDSA or RSA "
-            "key; first connect to each with `ssh -o UpdateHostKeys=yes HOST`"
-        )
-    overridden = {ca.pin for ca in view.replaced if what == "known-hosts"}
-    for pin in () if is_krl else view.list_replaced_pins():
-        if pin not in overridden:
-            ctx.screen.print_note(
-                f"on that machine, delete any lines that end in certmesh-{pin[:16]}: they trust "
-                "a replaced CA"
-            )
+    if not is_krl:
+        _print_installation_notes(ctx, what, view)
     if output not in {"", "-"}:
         path = user_files.expand_user_path(output)
         _confirm_loss_of_keys(ctx, path)
@@ -217,6 +203,25 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
             "ssh-export", {"what": what, "base64": base64.b64encode(content).decode()}
         )
     return Exit.ATTENTION if view.doubt and not view.is_doubt_advisory else Exit.OK
+
+
+def _print_installation_notes(ctx: CLIContext, what: str, view: wire.SSHTrustView) -> None:
+    if what == "known-hosts" and not ctx.json:
+        ctx.screen.print_note(
+            "append these lines to ~/.ssh/known_hosts2 on the client; in ~/.ssh/known_hosts, they "
+            "break Paramiko"
+        )
+        ctx.screen.print_note(
+            "ssh may then report a changed key for a host that it knows only by an ECDSA or RSA "
+            "key; first connect to each with `ssh -o UpdateHostKeys=yes HOST`"
+        )
+    overridden = {ca.pin for ca in view.replaced if what == "known-hosts"}
+    for pin in view.list_replaced_pins():
+        if pin not in overridden:
+            ctx.screen.print_note(
+                f"on that machine, delete any lines that end in certmesh-{pin[:16]}: they trust "
+                "a replaced CA"
+            )
 
 
 def _confirm_loss_of_keys(ctx: CLIContext, path: Path) -> None:

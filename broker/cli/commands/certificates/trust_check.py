@@ -14,7 +14,11 @@ from broker.cli.commands.certificates.services import proxy_service, server_conf
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
+from broker.cli.node.settings_change import (
+    SettingsChange,
+    change_settings,
+    print_settings_change_notes,
+)
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.service import check_socket, control
 from broker.cli.terminal.json_output import to_json_value
@@ -95,33 +99,20 @@ def check(
     open connections. Only the configuration goes to standard output. Exits with status 3 if the
     check is on but not being served.
     """
-    if enable is False and proxy:
-        raise click.UsageError("--disable cannot be used with --for")
-    if listen and not enable:
-        raise click.UsageError("--listen requires --enable")
-    if not proxy and (holders or backend or is_public or (site and not enable)):
-        raise click.UsageError("--allow, --backend, --public and --site require --for")
+    describes_proxy = any((holders, backend, is_public))
+    _check_options(proxy, site, listen, enable=enable, describes_proxy=describes_proxy)
     permitted = _parse_holders(holders)
-    target = _parse_target(site or EXAMPLE_SITE, "--site")
-    if not is_dns_name(target.host):
-        raise click.BadParameter(f"{site!r} has no DNS name", param_hint="--site")
+    target = _parse_site(site)
     upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
     ctx.require_settings_file()
     if proxy and site:
         _require_no_harm(ctx, proxy, target)
     changed = is_starting = False
     if enable is not None:
-        values = _choose_settings(ctx, listen, target.url if site else "") if enable else {}
-        change = change_settings(ctx, values or {"listen.check": None, "check.sites": None})
-        print_settings_change_notes(ctx, change)
-        _update_socket_unit(ctx)
+        change = _change_settings(ctx, listen, target.url if site else "", enable=enable)
         changed, is_starting = change.changed, change.reload is not None
     address = ctx.settings.listen.check
-    is_serving = bool(address) and bool(
-        poll_until_result_or_timeout(
-            lambda: _is_answering(address) or None, OPEN_TIMEOUT_MS if is_starting else 0
-        )
-    )
+    is_serving = _wait_until_serving(address, is_starting=is_starting)
     configuration = ""
     if proxy:
         service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
@@ -145,13 +136,10 @@ def check(
         _print_certificate_step(ctx, proxy, target, service, is_public=is_public)
         _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
     else:
-        rows = [("revocation check", address or "off")]
-        rows += [("site", each.removeprefix("tcp://")) for each in sites]
-        ctx.screen.print_label_value_pairs(rows)
+        _print_summary(ctx, address, sites)
     _print_warnings(ctx, result, enable=enable)
-    ways = shared_port.find_ways_around(target.host, target.port, backend and upstream)
-    for way in ways if site else ():
-        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, target.host)
+    if site:
+        _warn_of_ways_around(ctx, target, backend and upstream)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
     if address and not is_serving and (is_starting or not enable):
         ctx.screen.warn(
@@ -162,6 +150,22 @@ def check(
     return Exit.OK
 
 
+def _check_options(
+    proxy: str | None,
+    site: str | None,
+    listen: str | None,
+    *,
+    enable: bool | None,
+    describes_proxy: bool,
+) -> None:
+    if enable is False and proxy:
+        raise click.UsageError("--disable cannot be used with --for")
+    if listen and not enable:
+        raise click.UsageError("--listen requires --enable")
+    if not proxy and (describes_proxy or (site and not enable)):
+        raise click.UsageError("--allow, --backend, --public and --site require --for")
+
+
 def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget) -> None:
     if not ctx.yes and (harm := shared_port.find_harm(proxy, site.port)):
         free = server_config.find_free_port()
@@ -169,6 +173,16 @@ def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTar
             f"this site would break another one: {harm}",
             hint=f"give it its own port with --site {site.host}:{free}, or add --yes to go ahead",
         )
+
+
+def _change_settings(
+    ctx: CLIContext, listen: str | None, site: str, *, enable: bool
+) -> SettingsChange:
+    values = _choose_settings(ctx, listen, site) if enable else {}
+    change = change_settings(ctx, values or {"listen.check": None, "check.sites": None})
+    print_settings_change_notes(ctx, change)
+    _update_socket_unit(ctx)
+    return change
 
 
 def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str, object]:
@@ -211,6 +225,13 @@ def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
+def _parse_site(site: str | None) -> probe_target.TLSProbeTarget:
+    target = _parse_target(site or EXAMPLE_SITE, "--site")
+    if not is_dns_name(target.host):
+        raise click.BadParameter(f"{site!r} has no DNS name", param_hint="--site")
+    return target
+
+
 def _parse_target(text: str, option: str) -> probe_target.TLSProbeTarget:
     try:
         url = probe_target.normalize_probe_target(text)
@@ -234,6 +255,13 @@ def _get_address_for_proxy(address: str) -> str:
     return f"127.0.0.1:{port}" if host in advertised_addresses.WILDCARD_ADDRESSES else address
 
 
+def _wait_until_serving(address: str, *, is_starting: bool) -> bool:
+    if not address:
+        return False
+    timeout_ms = OPEN_TIMEOUT_MS if is_starting else 0
+    return bool(poll_until_result_or_timeout(lambda: _is_answering(address) or None, timeout_ms))
+
+
 def _is_answering(address: str) -> bool:
     """Return whether the check has a CRL and refuses a request without a certificate.
 
@@ -247,6 +275,12 @@ def _is_answering(address: str) -> bool:
                 return response.getheader(VERDICT_HEADER) == "invalid"
     except (OSError, http.client.HTTPException):
         return False
+
+
+def _print_summary(ctx: CLIContext, address: str, sites: tuple[str, ...]) -> None:
+    rows = [("revocation check", address or "off")]
+    rows += [("site", each.removeprefix("tcp://")) for each in sites]
+    ctx.screen.print_label_value_pairs(rows)
 
 
 def _print_certificate_step(
@@ -294,6 +328,13 @@ def _print_next_steps(
         ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
     else:
         ctx.screen.print_note("to have doctor test the proxy, add --enable --site NAME")
+
+
+def _warn_of_ways_around(
+    ctx: CLIContext, site: probe_target.TLSProbeTarget, backend: str | None
+) -> None:
+    for way in shared_port.find_ways_around(site.host, site.port, backend):
+        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, site.host)
 
 
 def _print_warnings(ctx: CLIContext, result: TrustCheckResult, *, enable: bool | None) -> None:

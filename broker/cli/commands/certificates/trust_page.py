@@ -5,7 +5,7 @@ import sys
 
 import click
 
-from broker.certfiles.root_formats import compute_root_fingerprints
+from broker.certfiles.root_formats import RootFingerprints, compute_root_fingerprints
 from broker.cli.context import CLIContext
 from broker.cli.node import shared_settings
 from broker.cli.node.readiness import accepts_tcp_connections
@@ -49,27 +49,10 @@ def page(
     if enable is False and port:
         raise click.UsageError("--disable cannot be used with --port")
     anchors = load_node_trust_anchors(ctx)
-    if (enable or port) and ctx.paths.timer.exists():
-        raise ConflictError(
-            "this node runs from a timer, so it cannot serve the page",
-            hint="run this command on a host that is always up",
-        )
-    change = shared_settings.Outcome(changed=False, is_running=False)
-    if enable is not None or port:
-        address = None
-        if enable is not False:
-            address = shared_settings.choose_listen_address(
-                ctx, "trust-page", port, DEFAULT_TRUST_PAGE_PORT, local=local
-            )
-        values = {"listen.http": address, "ocsp.enabled": True if address else None}
-        change = shared_settings.change(ctx, "trust-page", values, local=local)
+    change = _change_settings(ctx, port, enable=enable, local=local)
     is_starting = change.is_running
     url, listen = get_trust_page_url(ctx.settings), ctx.settings.listen.http
-    is_serving = bool(url) and bool(
-        poll_until_result_or_timeout(
-            lambda: accepts_tcp_connections(listen) or None, OPEN_TIMEOUT_MS if is_starting else 0
-        )
-    )
+    is_serving = bool(url) and _wait_for_listener(listen, is_starting=is_starting)
     root, *others = (compute_root_fingerprints(ssl.PEM_cert_to_DER_cert(a.pem)) for a in anchors)
     other_urls = _fetch_other_urls(ctx)
     if ctx.json:
@@ -79,23 +62,11 @@ def page(
             "trust-page", result | {"holders": change.holders, "other_urls": other_urls}
         )
     else:
-        rows = [("trust page", url or "off")]
-        rows += [(f"also on {host}", other_url) for host, other_url in other_urls.items()]
-        if url and ctx.settings.ocsp.enabled and ctx.paths.authority.exists():
-            rows.append(("OCSP", f"{url}ocsp"))
-        for label, each in (("", root), *(("other root ", other) for other in others)):
-            rows.append((f"{label}SHA-256", group_digits(each.sha256)))
-            rows.append((f"{label}SHA-1", f"{group_digits(each.sha1)} (Windows thumbprint)"))
-        ctx.screen.print_label_value_pairs(rows)
+        _print_summary(ctx, url, other_urls, root, others)
         if url and (sys.stdout.isatty() if qr is None else qr):
             draw_qr(url, sys.stdout)
         if is_serving:
-            ctx.screen.print_note(
-                "open the page on each device, and compare the fingerprint that the device shows"
-            )
-            ctx.screen.print_note(
-                f"on Linux: sudo certmesh trust install --url {url} --pin {root.sha256}"
-            )
+            _print_next_steps(ctx, url, root.sha256)
         elif not url and enable is None:
             ctx.screen.print_note(f"to turn it on: {ctx.format_command('trust page --enable')}")
     # Enabling the page of a stopped node has succeeded; the note above says when it takes effect.
@@ -106,6 +77,56 @@ def page(
         )
         return Exit.ATTENTION
     return Exit.OK
+
+
+def _change_settings(
+    ctx: CLIContext, port: int | None, *, enable: bool | None, local: bool
+) -> shared_settings.Outcome:
+    if enable is None and not port:
+        return shared_settings.Outcome(changed=False, is_running=False)
+    if (enable or port) and ctx.paths.timer.exists():
+        raise ConflictError(
+            "this node runs from a timer, so it cannot serve the page",
+            hint="run this command on a host that is always up",
+        )
+    address = None
+    if enable is not False:
+        address = shared_settings.choose_listen_address(
+            ctx, "trust-page", port, DEFAULT_TRUST_PAGE_PORT, local=local
+        )
+    values = {"listen.http": address, "ocsp.enabled": True if address else None}
+    return shared_settings.change(ctx, "trust-page", values, local=local)
+
+
+def _wait_for_listener(listen: str, *, is_starting: bool) -> bool:
+    timeout_ms = OPEN_TIMEOUT_MS if is_starting else 0
+    return bool(
+        poll_until_result_or_timeout(lambda: accepts_tcp_connections(listen) or None, timeout_ms)
+    )
+
+
+def _print_summary(
+    ctx: CLIContext,
+    url: str,
+    other_urls: dict[str, str],
+    root: RootFingerprints,
+    others: list[RootFingerprints],
+) -> None:
+    rows = [("trust page", url or "off")]
+    rows += [(f"also on {host}", other_url) for host, other_url in other_urls.items()]
+    if url and ctx.settings.ocsp.enabled and ctx.paths.authority.exists():
+        rows.append(("OCSP", f"{url}ocsp"))
+    for label, each in (("", root), *(("other root ", other) for other in others)):
+        rows.append((f"{label}SHA-256", group_digits(each.sha256)))
+        rows.append((f"{label}SHA-1", f"{group_digits(each.sha1)} (Windows thumbprint)"))
+    ctx.screen.print_label_value_pairs(rows)
+
+
+def _print_next_steps(ctx: CLIContext, url: str, pin: str) -> None:
+    ctx.screen.print_note(
+        "open the page on each device, and compare the fingerprint that the device shows"
+    )
+    ctx.screen.print_note(f"on Linux: sudo certmesh trust install --url {url} --pin {pin}")
 
 
 def _fetch_other_urls(ctx: CLIContext) -> dict[str, str]:

@@ -34,20 +34,13 @@ def plan(
 
     The node can write `previous`, so nothing in it decides what root does.
     """
-    try:
-        resolve_owner_to_uid_and_gid(config.owner)
-    except LookupError as error:
-        hint = "install the service first, or for a container use --user UID[:GID]"
-        raise click.UsageError(f"{error}; {hint}") from None
+    _check_owner_exists(config.owner)
     node_user = get_hook_user_name(ctx.settings)
     is_confined = bool(node_user) or ctx.settings.users.uses_separate_accounts
     with run_as_root_if_started_as_root() as is_root:
         helper = root_helper.find(ctx.home) if is_root else None
         recorded = helper.read_description(config.label) if helper else None
-        if config.root_command or config.container:
-            _check_root_can_run_commands(node_user, is_root=is_root)
-        if config.root_command and not config.container:
-            config = replace(config, root_command=_resolve_command(config.root_command))
+        config = _prepare_root_command(config, node_user, is_root=is_root)
         needs_root = config.destination.has_reload or (config.place and is_confined)
         if is_root and is_systemd_running() and needs_root:
             config = replace(config, truststore=_may_write_truststore(config, recorded))
@@ -88,6 +81,24 @@ def _plan_with_helper(
     steps = helper.build_install_steps(node_user, {config.label: destination})
     steps = [*_build_owner_steps(destination, recorded), *steps]
     return config, [*_build_directory_steps(destination, as_root=True), *steps]
+
+
+def _check_owner_exists(owner: str) -> None:
+    try:
+        resolve_owner_to_uid_and_gid(owner)
+    except LookupError as error:
+        hint = "install the service first, or for a container use --user UID[:GID]"
+        raise click.UsageError(f"{error}; {hint}") from None
+
+
+def _prepare_root_command(
+    config: ServiceCertificateConfig, node_user: str, *, is_root: bool
+) -> ServiceCertificateConfig:
+    if config.root_command or config.container:
+        _check_root_can_run_commands(node_user, is_root=is_root)
+    if config.root_command and not config.container:
+        return replace(config, root_command=_resolve_command(config.root_command))
+    return config
 
 
 def _check_root_can_run_commands(node_user: str, *, is_root: bool) -> None:
