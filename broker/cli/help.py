@@ -67,7 +67,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
         "cert edit wiki --add-name docs.home.arpa",
         "cert edit wiki --probe-interval 10m",
     ),
-    "cert grant": ("cert grant web --to nas --name web.home.arpa",),
+    "cert grant": ("cert grant web@nas --name web.home.arpa",),
     "login revoke": ("login revoke alice --dry-run",),
     "cert check": ("cert check nas.home.internal:443",),
     "cert inspect": ("cert inspect phone.p12",),

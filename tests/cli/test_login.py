@@ -143,7 +143,7 @@ def test_block_list_and_unblock(certmesh: Certmesh, real_broker: InProcessBroker
     assert f"blocked {ALICE}" in certmesh("ssh", "revoke", ALICE, "--yes").out
 
 
-def test_block_says_enforced_only_if_it_matched_an_account(
+def test_block_reports_enforcement_only_if_it_matched_an_account(
     certmesh: Certmesh, real_broker: InProcessBroker
 ) -> None:
     enable(real_broker)
@@ -151,9 +151,9 @@ def test_block_says_enforced_only_if_it_matched_an_account(
     assert f"{ALICE} (unverified)" in certmesh("login", "list").out
     assert ALICE in certmesh("audit", "show").out
     nobody = ("login", "block", "bob@example.org", "--force", "--yes")
-    assert "enforced" not in certmesh(*nobody).out
+    assert "no host enforces" not in certmesh(*nobody).err
     assert certmesh(*nobody, "--json").body["problems"][0]["code"] == "login.block_unmatched"
-    assert "enforced" in certmesh("login", "block", ALICE, "--yes").out
+    assert "no host enforces" in certmesh("login", "block", ALICE, "--yes").err
     assert "login unblock sub_alice" in certmesh("login", "unblock", ALICE).err
 
 

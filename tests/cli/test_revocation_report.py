@@ -436,3 +436,17 @@ def test_login_revoke_also_reports_on_access_that_ended_earlier(real_mesh, certm
     done = certmesh(*revoke, "--also", "phone-bob")
     assert done.status == Exit.WAITING
     assert done.body["enforcement"]["ssh"]["ignoring"] == ["nas"]
+
+
+def test_mesh_without_ssh_servers_gets_a_note_instead_of_a_count(real_broker, certmesh):
+    sign_user(real_broker, "bob", make_ssh_public_key())
+    result = certmesh("ssh", "revoke", "bob", "--yes")
+    assert "0 of 0" not in result.out
+    assert "no host enforces this" in result.err
+
+
+@pytest.mark.parametrize("group", ["device", "login"])
+def test_mesh_without_a_revocation_check_gets_one_note(real_broker, certmesh, group):
+    issue(real_broker, "phone")
+    (note,) = certmesh(group, "revoke", "phone", "--yes").err.splitlines()
+    assert "ca export --crl" in note

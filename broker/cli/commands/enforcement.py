@@ -102,9 +102,19 @@ def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationR
     return report
 
 
-def note_machines_without_node(ctx: CLIContext, krl: str) -> None:
+def note_machines_without_node(ctx: CLIContext, krl: str, *, has_hosts: bool = True) -> None:
     command = ctx.format_command(f"ssh export {krl} -o FILE")
-    ctx.screen.print_note(f"give machines without a node the new list: {command}")
+    advice = f"give machines without a node the new list: {command}"
+    ctx.screen.print_note(advice if has_hosts else f"no host enforces this for SSH; {advice}")
+
+
+def _note_crl(ctx: CLIContext) -> None:
+    ctx.screen.print_note(
+        "servers refuse it only if they check for revocations; for one without a node: "
+        + ctx.format_command("ca export --crl")
+    )
+    if ctx.verbose:
+        ctx.screen.print_note("hosts fetch the CRL themselves, those on a timer at their next run")
 
 
 def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
@@ -155,6 +165,7 @@ class Report:
         self._keep = keep
         self._revoked_host = revoked_host
         self._parts: dict[str, Any] = {}
+        self._without_hosts: set[Verifier] = set()
         self._affected = affected
         self._started_ms = boottime_ms()
         self.remaining: tuple[wire.Access, ...] | None = None
@@ -174,6 +185,9 @@ class Report:
         if not (any(others.values()) or self._is_shown(verifier)):
             return
         total = total or reach.enforced_by + sum(map(len, others.values()))
+        if not total:
+            self._without_hosts.add(verifier)
+            return
         screen = self._ctx.screen
         if self._has_match:
             hosts_text = format_count(total, _NOUNS[verifier])
@@ -200,7 +214,8 @@ class Report:
                 self._note_former_hosts()
         for verifier, krl in _KRLS.items():
             if verifier in self._parts and self._is_shown(verifier):
-                note_machines_without_node(self._ctx, krl)
+                is_unused = self._has_match and verifier in self._without_hosts
+                note_machines_without_node(self._ctx, krl, has_hosts=not is_unused)
         if name:
             try:
                 self._find_other_access((name, *also))
@@ -245,6 +260,8 @@ class Report:
             self._ctx.screen.print_note(
                 f"not known (no report from the primary): {verifier.replace('_', ' ')}"
             )
+            if verifier == "proxies":
+                _note_crl(self._ctx)
 
     def _add_proxies(
         self, reach: wire.Reach, checks: wire.CheckReach, unreported: tuple[str, ...]
@@ -257,9 +274,7 @@ class Report:
         self._parts["proxies"] = reach
         checking_nodes.print_reach(ctx, checks)
         if self._is_shown("proxies") and (ctx.verbose or not has_check):
-            ctx.screen.print_note(
-                "servers without the revocation check refuse it only if they check the CRL"
-            )
+            _note_crl(ctx)
         if unreported and not ctx.json:
             hosts = abbreviate_list(unreported, limit=HOSTS_SHOWN)
             ctx.screen.line(

@@ -118,3 +118,4 @@ def test_unknown_serial_is_not_reported_as_enforced(certmesh):
         done = certmesh("cert", "revoke", "79" * 16, "--yes")
         assert (done.status, "cannot tell" in done.err) == (Exit.OK, True)
         assert "enforced by" not in done.out
+        assert "no host enforces" not in done.err

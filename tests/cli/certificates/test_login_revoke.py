@@ -141,6 +141,7 @@ def test_failed_revocation_is_enforced_nowhere(real_broker, certmesh, monkeypatc
     done = certmesh("login", "revoke", "dana", "--yes", "-v")
     assert (done.status, "run this on atlas" in done.err) == (Exit.ATTENTION, True)
     assert "enforced by" not in done.out
+    assert "no host enforces" not in done.err
 
 
 def test_older_primary_is_explained(console, certmesh):

@@ -87,3 +87,11 @@ def test_member_revoke_names_the_services_that_end(certmesh):
     assert "services: db" in certmesh("--yes", "member", "revoke", "nas").err
     repeated = certmesh("--yes", "member", "revoke", "nas")
     assert (repeated.status, "services" in repeated.err) == (Exit.OK, False)
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_grant_takes_the_host_after_the_service(certmesh):
+    for words in ("db", "db@", "@nas", "db@nas --to atlas"):
+        assert certmesh("cert", "grant", *words.split(), "--name", OLD).status == Exit.USAGE
+    assert certmesh("cert", "grant", "db@nas", "--name", OLD, "--json").body["changed"]
+    assert not certmesh(*GRANT, "--name", OLD, "--json").body["changed"]

@@ -203,4 +203,7 @@ def test_edit_repeats_the_records_only_if_they_may_have_changed(certmesh, member
     done = certmesh(*edit, "--key", "p384")
     assert (done.status, HOST in done.err) == (Exit.OK, False)
     member.names = (WIKI, docs)
-    assert f"{docs}. A {HOST}" in certmesh(*edit, "--add-name", docs).err
+    notes = certmesh(*edit, "--add-name", docs).err
+    assert f"{docs}. A {HOST}" in notes
+    assert f"{WIKI}. A" not in notes
+    assert f"{WIKI}. A" in certmesh(*edit, "-v").err

@@ -14,6 +14,7 @@ from broker.cli.commands.members.invite import iter_reachability_warnings
 from broker.cli.context import CLIContext
 from broker.clock import wall_clock_s
 from broker.errors import CALockedError, NotPrimaryError
+from broker.host.service_files import SERVICES_DIR
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
@@ -498,3 +499,15 @@ def test_member_revoke_fails_before_it_prompts(
     result = certmesh("host", "revoke", "nas", typed="y\n")
     assert "ask atlas" in result.err
     assert "Permanently" not in result.err
+
+
+def test_cert_renew_without_a_name_names_the_services(
+    real_mesh: InProcessMesh, certmesh: Certmesh
+) -> None:
+    renew = ("cert", "renew", "--dry-run")
+    assert certmesh(*renew).err == ""
+    directory = real_mesh["atlas"].broker.paths.certificates / SERVICES_DIR
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "wiki.json").write_text('{"label": "wiki"}')
+    assert "cert renew wiki" in certmesh(*renew).err
+    assert certmesh(*renew, "--json").err == ""

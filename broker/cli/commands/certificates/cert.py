@@ -14,7 +14,7 @@ from broker.cli.commands.certificates.inspect_file import inspect_file
 from broker.cli.commands.certificates.inventory import list_, revoke
 from broker.cli.commands.certificates.services import admin, site_rows
 from broker.cli.commands.certificates.services.add import add
-from broker.cli.commands.certificates.services.certs import renew_service
+from broker.cli.commands.certificates.services.certs import ServiceFiles, renew_service
 from broker.cli.commands.certificates.services.dns import dns
 from broker.cli.commands.certificates.services.edit import edit
 from broker.cli.commands.certificates.services.remove import remove
@@ -29,8 +29,10 @@ from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms, wall_clock_s
 from broker.display.duration import Duration, format_due_in, format_time_left
 from broker.display.formatting import format_rfc3339, short_serial
+from broker.host import service_files
 from broker.runtime.exit_codes import Exit
 from broker.settings.sections import Settings
+from broker.text import abbreviate_list
 from broker.wire.console_api import CertificateView
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -179,7 +181,19 @@ def renew(ctx: CLIContext, *, service: str | None, wait: bool, dry_run: bool) ->
         ctx.screen.line(f"{after.host} renewed: {serials}, {after.served}")
     else:
         ctx.screen.line(f"requested renewal of {before.host}")
+    if not ctx.json:
+        with suppress(OSError):  # a caller who may renew need not be able to list the services
+            _note_services(ctx, before.host)
     return Exit.OK
+
+
+def _note_services(ctx: CLIContext, host: str) -> None:
+    files = ServiceFiles(host, service_files.find_directory(ctx.paths, host), "")
+    if labels := files.list_labels():
+        command = ctx.format_command(f"cert renew {labels[0] if len(labels) == 1 else 'SERVICE'}")
+        ctx.screen.print_note(
+            f"services have their own certificates; to renew {abbreviate_list(labels)}: {command}"
+        )
 
 
 def _request_renewal(

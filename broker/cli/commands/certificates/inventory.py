@@ -296,4 +296,3 @@ def _print_revocation_follow_up_notes(
     if entry.kind == "guest" and entry.method == "acme":
         command = ctx.format_command(f"device revoke {entry.holder}")
         ctx.screen.print_note(f"its ACME client can order another; to prevent that: {command}")
-    ctx.screen.print_note(output.CRL_NOTE)

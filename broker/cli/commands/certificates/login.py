@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.certificates import login_revoke, ssh_revoke
-from broker.cli.commands.guests import acme, output
+from broker.cli.commands.guests import acme
 from broker.cli.context import CLIContext
 from broker.cli.node import removal
 from broker.cli.options import DURATION, CommandGroup, pass_session
@@ -301,7 +301,6 @@ def block(
         answer = replace(answer, hosts=replace(answer.hosts, enforced_by=0))
     elif not ctx.json:
         ctx.screen.print_note("open sessions are not ended")
-        ctx.screen.print_note(f"for client certificates, {output.CRL_NOTE}")
     enforcement.note_lost_certificates(ctx, answer.hosts.restored_at)
     if answer.has_ssh_keys:
         command = ctx.format_command(f"ssh revoke {answer.label}")

@@ -179,7 +179,8 @@ def _print_revocation(
     if host:
         screen.print_note("hosts with SSH enabled refuse this key once they have the revocation")
         return
-    if answer.covers_keys and answer.fingerprints:
+    # Without --yes, the question has already said this.
+    if answer.covers_keys and answer.fingerprints and (ctx.yes or ctx.verbose):
         screen.print_note("enforcing hosts also refuse these keys in authorized_keys")
     screen.print_note("open sessions are not ended")
     if answer.restored_at is not None:

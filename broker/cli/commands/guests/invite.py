@@ -111,9 +111,9 @@ def invite(
         ctx.screen.print_note(
             f"for a complete configuration, add --for {'|'.join(acme_client_configs.CLIENTS)}"
         )
-    ctx.screen.print_note(
-        f"to revoke this key: {ctx.format_command(f'device revoke {invitation.label}')}"
-    )
+    if ctx.verbose:
+        command = ctx.format_command(f"device revoke {invitation.label}")
+        ctx.screen.print_note(f"to revoke this key: {command}")
     _report_if_acme_disabled(ctx, invitation.door.port)
     return finish()
 

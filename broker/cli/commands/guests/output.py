@@ -24,9 +24,6 @@ reason_option = click.option("--reason", default="", help="Reason to record in t
 compromised_option = click.option(
     "--compromised", is_flag=True, help="The private key was exposed: never certify it again."
 )
-CRL_NOTE = (
-    "hosts fetch the CRL, those on a timer at their next run; elsewhere: certmesh ca export --crl"
-)
 
 
 def format_renewal_method(method: str) -> str:

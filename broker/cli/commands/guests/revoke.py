@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.guests.output import (
-    CRL_NOTE,
     compromised_option,
     reason_option,
 )
@@ -169,7 +168,6 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
         if account:
             command = ctx.format_command(f"device revoke {label}")
             ctx.screen.print_note(f"its EAB key can still register accounts; to end it: {command}")
-        ctx.screen.print_note(CRL_NOTE)
     if not serial:
         enforcement.note_lost_certificates(ctx, view.restored_at)
     return result is not None

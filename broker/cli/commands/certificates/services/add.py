@@ -280,7 +280,7 @@ def apply(
         )
         for change in changes:
             ctx.screen.line(f"changed {change}")
-        _print_dns_notes(ctx, service, request, previous, config, names)
+        _print_dns_notes(ctx, service, request, previous, config, before)
         output.print_names_without_site(ctx, request.preset, report, before, leaf)
     if not request.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, names, leaf)
@@ -332,12 +332,14 @@ def _print_dns_notes(
     request: Request,
     previous: ServiceCertificateConfig | None,
     config: ServiceCertificateConfig,
-    names: tuple[str, ...],
+    before: LeafSummary | None,
 ) -> None:
     """An edit needs other records only if it adds a name, or probes another address."""
     keeps_probes = previous is not None and previous.probes == config.probes
-    if names or not (request.is_edit and keeps_probes):
+    if ctx.verbose or before is None or not (request.is_edit and keeps_probes):
         dns.print_notes(ctx, service)
+    elif (leaf := service.read_leaf()) and set(leaf.names) - set(before.names):
+        dns.print_notes(ctx, service, skipped=before.names)
 
 
 def _plan(

@@ -9,7 +9,7 @@ from broker.cli.api import service_grants
 from broker.cli.api.client import APIClient
 from broker.cli.commands import enforcement, revoking
 from broker.cli.commands.certificates.services import certs, saved_options, site_rows
-from broker.cli.commands.guests.output import CRL_NOTE, print_step_after_grant
+from broker.cli.commands.guests.output import print_step_after_grant
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.terminal.json_output import to_json_value
@@ -141,8 +141,8 @@ def show(ctx: CLIContext, target: str) -> int:
 
 
 @click.command(cls=CommandWithGlobalOptions)
-@click.argument("label", metavar="SERVICE")
-@click.option("--to", "host", required=True, metavar="HOST", help="Host that runs the service.")
+@click.argument("label", metavar="SERVICE[@HOST]")
+@click.option("--to", "host", default="", metavar="HOST", help="Another way to give the HOST.")
 @click.option("--name", "names", multiple=True, metavar="NAME", help="Name to add. Repeatable.")
 @click.option(
     "--remove-name",
@@ -174,6 +174,7 @@ def grant(  # noqa: PLR0913 (one parameter per option)
 
     Run this on the primary or a standby. `cert add` on HOST then needs no approval for these names.
     """
+    label, host = _split_target(label, host)
     certs.check_label(label)
     if lifetime and follow_policy:
         raise click.UsageError("give either --lifetime or --follow-policy, not both")
@@ -205,6 +206,16 @@ def grant(  # noqa: PLR0913 (one parameter per option)
         print_step_after_grant(ctx, label, host)
     elif view != before:
         ctx.screen.print_note(f"to apply this now, on {host}: certmesh cert renew {label}")
+
+
+def _split_target(target: str, to: str) -> tuple[str, str]:
+    """Return the service and its host, which follows an `@` or is the value of `--to`."""
+    label, _, host = target.partition("@")
+    if not (host or to):
+        raise click.UsageError(f"name the host that runs the service: {label}@HOST")
+    if host and to and host.lower() != to.lower():
+        raise click.UsageError(f"{target} and --to {to} name different hosts; give only one")
+    return label, host.lower() or to
 
 
 def _change_names(ctx: CLIContext, request: wire.ChangeGuestNames) -> None:
@@ -248,7 +259,6 @@ def revoke(
     if changed and not ctx.json:
         ctx.screen.line(f"revoked {subject}")
         ctx.screen.print_note(f"to delete its key, on {host}: certmesh cert remove {name}")
-        ctx.screen.print_note(CRL_NOTE)
     enforcement.note_lost_certificates(ctx, view.restored_at)
     report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["proxies"])
     if ctx.json:

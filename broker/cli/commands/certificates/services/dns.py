@@ -1,5 +1,7 @@
 """`certmesh cert dns`, and the notes of `cert add` about names that will not work in a browser."""
 
+from collections.abc import Container
+
 import click
 
 from broker.cli.api import service_grants
@@ -80,6 +82,7 @@ def check_names(ctx: CLIContext, service: ServiceFiles) -> list[service_dns.DNSN
     return service_dns.find_notes(servers)
 
 
-def print_notes(ctx: CLIContext, service: ServiceFiles) -> None:
+def print_notes(ctx: CLIContext, service: ServiceFiles, skipped: Container[str] = ()) -> None:
     for note in check_names(ctx, service):
-        ctx.screen.print_note(f"{note.detail}; {note.hint}")
+        if note.name not in skipped:
+            ctx.screen.print_note(f"{note.detail}; {note.hint}")
