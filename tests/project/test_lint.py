@@ -1,10 +1,11 @@
 """The checks in contrib/lint find what they should."""
 
+import ast
 from pathlib import Path
 
 import pytest
 
-from contrib.lint import branches, names
+from contrib.lint import branches, decisions, names
 
 
 def write_files(root: Path, files: dict[str, str]) -> None:
@@ -41,3 +42,34 @@ def test_stale_names_and_paths_are_found(tmp_path: Path) -> None:
 )
 def test_branch_on_wording_is_found(condition: str, *, is_found: bool) -> None:
     assert any(branches.iter_branches(f"if {condition}: pass")) is is_found
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("with a: pass", 1),
+        ("if a: pass\nelif b: pass\nelse: pass", 3),
+        ("a if b else c", 2),
+        ("a and b and c or d", 4),
+        ("[a for b in c for a in b if a if b]", 5),
+        ("for a in b: pass\nasync for a in b: pass\nwhile a: pass", 4),
+        ("try: pass\nexcept A: pass\nexcept B: pass", 3),
+        ("match a:\n case 1: pass\n case _: pass", 3),
+        ("def nested(): return a or b", 2),
+    ],
+)
+def test_decisions_are_counted(source: str, expected: int) -> None:
+    assert decisions.count(ast.parse(source)) == expected
+
+
+def test_only_functions_above_the_decision_limit_are_found(tmp_path: Path) -> None:
+    at_limit = " or ".join("a" * 20)
+    files = {
+        "broker/plain.py": f"def plain(): return {at_limit}",
+        "broker/keys/dense.py": f"def dense(): return {at_limit} or b",
+        "workers/dense.py": f"class Worker:\n async def dense(self): return {at_limit} or b",
+        "tests/test_dense.py": f"def test_dense(): assert {at_limit} or b",
+    }
+    write_files(tmp_path, files)
+    places = [error.partition(": ")[0] for error in decisions.iter_errors(tmp_path)]
+    assert places == ["broker/keys/dense.py:1", "workers/dense.py:2"]
