@@ -58,15 +58,33 @@ def find_in_chain(
     A file is taken for a chain if it has one end-entity certificate and at least one CA. The path
     is validated if its root is in the file or among `known_cas`.
     """
-    leaves = list(dict.fromkeys(each for each in certificates if not _is_ca(each)))
-    # A version 1 root has no basic constraints.
-    leaves = [each for each in leaves if each.issuer != each.subject]
+    leaves = _list_leaves(certificates)
     others = [each for each in certificates if each not in leaves]
     if len(leaves) != 1 or not others:
         return {}
     leaf = leaves[0]
+    faults = _find_order_faults(certificates, leaf, others)
+    violation = _find_constraint_violation(leaf, others, known_cas, now)
+    if violation is not None:
+        faults[certificates.index(leaf)] = violation
+    return faults
+
+
+def _list_leaves(certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    leaves = list(dict.fromkeys(each for each in certificates if not _is_ca(each)))
+    # A version 1 root has no basic constraints.
+    return [each for each in leaves if each.issuer != each.subject]
+
+
+def _find_order_faults(
+    certificates: Sequence[x509.Certificate],
+    leaf: x509.Certificate,
+    others: Sequence[x509.Certificate],
+) -> dict[int, str]:
+    """Check that the file starts with `leaf`, and that its issuer comes next."""
     issuer = next((each for each in others if is_issuer_of(each, leaf)), None)
-    position, faults = certificates.index(leaf), {}
+    position = certificates.index(leaf)
+    faults = {}
     if position:
         faults[0] = f"servers use the first certificate as their own; put {_name(leaf)} first"
     if issuer is None:
@@ -75,13 +93,23 @@ def find_in_chain(
         faults[certificates.index(others[0])] = (
             f"some clients need the chain in order; put {_name(issuer)} before this certificate"
         )
+    return faults
+
+
+def _find_constraint_violation(
+    leaf: x509.Certificate,
+    others: Sequence[x509.Certificate],
+    known_cas: Sequence[x509.Certificate],
+    now: int,
+) -> str | None:
     roots = [each for each in (*others, *known_cas) if each.issuer == each.subject]
-    chain, anchors = ([_to_der(each) for each in group] for group in ([leaf, *others], roots))
+    chain = [_to_der(each) for each in (leaf, *others)]
+    anchors = [_to_der(each) for each in roots]
     problem = find_chain_problem(chain, anchors, now) if roots else None
     # The other kinds are reported elsewhere, or need not matter to the file's own clients.
     if problem is not None and problem.kind == "name_constraints":
-        faults[position] = problem.detail
-    return faults
+        return problem.detail
+    return None
 
 
 def _to_der(certificate: x509.Certificate) -> bytes:

@@ -5,7 +5,7 @@ certificate, whether by API token, ACME or sign-in, therefore leads to one that 
 the node's own user can grant scopes.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Sequence
 from typing import cast
 
 from broker import errors
@@ -50,16 +50,11 @@ def grant_access(
     owners.check(guests.node, AccessKind.DEVICE, request.person, request.owner, caller.now)
     rows = guests.ledger.list_dashboard_grants(request.person)
     active = _list_active(guests, request.person, caller.now)
-    scopes = tuple(sorted(set(request.scopes or (active[-1].scopes if active else ()))))
-    if not scopes or not (active or request.csr or request.serial):
-        raise errors.NotFoundError(
-            f"{request.person} has no dashboard access yet",
-            hint=f"give a scope and a certificate: certmesh dashboard grant {request.person}",
-        )
+    scopes = _choose_scopes(request, active)
     serials = dict.fromkeys(grant.serial for grant in active)
     if request.serial:
         serials[_require_eligible_certificate(guests, request, caller.now)] = None
-    kept = {row.serial: row for row in rows if row.serial in serials and row.scopes == scopes}
+    kept = _select_unchanged(rows, serials, scopes)
     if not request.csr and len(kept) == len(serials):
         return wire.DashboardAccess(active, changed=False)
 
@@ -68,17 +63,7 @@ def grant_access(
     _require_room(guests, len(serials) + bool(request.csr) - len(rows))
     issued = None
     if request.csr:
-        order = IssueGuestCertificate(
-            request.person,
-            request.csr,
-            (),
-            "client",
-            request.lifetime_s,
-            "made",
-            request.operator,
-            person=request.owner,
-        )
-        issued = sign_guest_csr(guests, batch, caller, order).issued
+        issued = sign_guest_csr(guests, batch, caller, _build_order(request)).issued
         serials[issued.serial] = None
     _withdraw(guests, batch, (row for row in rows if row not in kept.values()), request.operator)
     for serial in serials:
@@ -88,6 +73,38 @@ def grant_access(
             batch.append(fact, request.operator)
     active = _list_active(guests, request.person, caller.now)
     return wire.DashboardAccess(active, changed=True, issued=issued)
+
+
+def _choose_scopes(
+    request: wire.GrantDashboardAccess, active: Sequence[wire.DashboardGrant]
+) -> tuple[Scope, ...]:
+    """Default to the current scopes. A first grant needs both scopes and a certificate."""
+    scopes = tuple(sorted(set(request.scopes or (active[-1].scopes if active else ()))))
+    if not scopes or not (active or request.csr or request.serial):
+        raise errors.NotFoundError(
+            f"{request.person} has no dashboard access yet",
+            hint=f"give a scope and a certificate: certmesh dashboard grant {request.person}",
+        )
+    return scopes
+
+
+def _select_unchanged(
+    rows: Iterable[DashboardGrantRow], serials: Container[str], scopes: tuple[Scope, ...]
+) -> dict[str, DashboardGrantRow]:
+    return {row.serial: row for row in rows if row.serial in serials and row.scopes == scopes}
+
+
+def _build_order(request: wire.GrantDashboardAccess) -> IssueGuestCertificate:
+    return IssueGuestCertificate(
+        request.person,
+        request.csr,
+        (),
+        "client",
+        request.lifetime_s,
+        "made",
+        request.operator,
+        person=request.owner,
+    )
 
 
 def _require_eligible_certificate(

@@ -6,7 +6,7 @@ The schedule and reachability are held in memory. The journal gets a row only wh
 a different certificate, so a stable mesh writes nothing.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from broker.authority import guest_text
 from broker.core.batch import Batch
@@ -18,6 +18,7 @@ from broker.guests import served
 from broker.guests.grants import require_active_guest
 from broker.guests.handlers import get_guest
 from broker.guests.state import GuestState, ProbeKey, ProbeTargetScheduleEntry
+from broker.ledger.guest_probes import GuestProbeRow
 from broker.ledger.rows import GuestRow
 from broker.node import standby_levels
 from broker.processes.leases import make_wrong_result_type_error
@@ -199,23 +200,54 @@ def _record_guest_probe_result(
 ) -> None:
     if not isinstance(result, GuestProbeResult):
         raise make_wrong_result_type_error(result)
-    guest_id, target = key = _get_probe_key_from_lease(grant)
-    ledger, check = guests.ledger, guests.probes.checks.get(key)
-    guest = ledger.get_guest(guest_id)
-    row = next((r for r in ledger.list_probes_of_guest(guest_id) if r.target == target), None)
+    key = _get_probe_key_from_lease(grant)
+    guest_id, _target = key
+    check = guests.probes.checks.get(key)
+    guest = guests.ledger.get_guest(guest_id)
+    row = _find_probe_row(guests, key)
     if check is None or guest is None or row is None or not guests.node.is_active_primary:
         return  # the target was removed, or another node became the primary
-    answered, remark = any(not chain.key_type for chain in result.chains), ""
-    if answered:
+    remark = ""
+    if _has_answered(result):
         record, _, remark = served.choose_worst_observation(
             guests, guest, row, result.chains, caller.now
         )
-        limiter, quota_key = guests.core.write_limiter, ("probe", *key)
-        if (record.fingerprint, record.subject) != (row.fingerprint, row.subject) and (
-            check.is_running or limiter.try_acquire(quota_key, caller.now_ms, OBSERVATION_QUOTA)
-        ):
+        has_changed = (record.fingerprint, record.subject) != (row.fingerprint, row.subject)
+        if has_changed and (check.is_running or _try_acquire_quota(guests, key, caller.now_ms)):
             batch.append(record, guests.node.host)
-            row = next(r for r in ledger.list_probes_of_guest(guest_id) if r.target == target)
+            row = _find_probe_row(guests, key)
+            assert row is not None
+    batch.after_commit.append(_plan_status_update(guests, caller, key, row, result, remark))
+
+
+def _find_probe_row(guests: GuestState, key: ProbeKey) -> GuestProbeRow | None:
+    guest_id, target = key
+    rows = guests.ledger.list_probes_of_guest(guest_id)
+    return next((row for row in rows if row.target == target), None)
+
+
+def _has_answered(result: GuestProbeResult) -> bool:
+    """Return whether the target served its default certificate."""
+    return any(not chain.key_type for chain in result.chains)
+
+
+def _try_acquire_quota(guests: GuestState, key: ProbeKey, now_ms: Millis) -> bool:
+    return guests.core.write_limiter.try_acquire(("probe", *key), now_ms, OBSERVATION_QUOTA)
+
+
+def _plan_status_update(
+    guests: GuestState,
+    caller: Caller,
+    key: ProbeKey,
+    row: GuestProbeRow,
+    result: GuestProbeResult,
+    remark: str,
+) -> Callable[[], None]:
+    """Judge `row` now. Return a function that stores the verdict and schedules the next probe."""
+    guest_id, target = key
+    ledger = guests.ledger
+    check = guests.probes.checks[key]
+    answered = _has_answered(result)
     state = served.get_last_observed_certificate_state(ledger, guest_id, row, caller.now)
     age_s = (
         caller.now - served.get_latest_cert_issue_time_and_method(ledger, guest_id)[0] - BACKDATE_S
@@ -227,16 +259,20 @@ def _record_guest_probe_result(
     jitter = 1 - JITTER * guests.core.random_fraction()
 
     def update_probe_status_and_schedule() -> None:
-        check.checked_at, check.is_running = caller.now, False
-        check.error = "" if answered else result.error or "no answer"
-        check.remark = "; ".join(filter(None, (remark, result.error))) if answered else ""
+        check.checked_at = caller.now
+        check.is_running = False
         if answered:
+            check.error = ""
+            check.remark = "; ".join(filter(None, (remark, result.error)))
             check.foreign_count = check.foreign_count + 1 if state == "foreign" else 0
             check.fault = fault
+        else:
+            check.error = result.error or "no answer"
+            check.remark = ""
         recheck_soon = awaits_new_certificate or (answered and check.foreign_count == 1)
         check.due_ms = caller.now_ms + (fast_ms if recheck_soon else int(INTERVAL_MS * jitter))
 
-    batch.after_commit.append(update_probe_status_and_schedule)
+    return update_probe_status_and_schedule
 
 
 WORK = LeasableWorkCallbacks(

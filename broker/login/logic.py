@@ -84,21 +84,29 @@ def map_roles(config: LoginConfig, claims: VerifiedClaims) -> tuple[str, ...]:
     if roles:
         return tuple(sorted(roles))
     causes = []
-    if config.groups and claims.groups is None:
-        causes.append(f"the ID token has no {config.groups_claim!r} claim")
-    elif config.groups:
-        names = [repr(group[:60]) for group in claims.groups or ()]
-        shown = sum(total <= GROUPS_TEXT_MAX for total in accumulate(len(n) + 2 for n in names))
-        groups = abbreviate_list(names, limit=shown)
-        causes.append(f"no rule matches your groups ({groups or 'none'})")
-    if config.users and not claims.email:
-        causes.append("the ID token has no 'email' claim")
-    elif config.users and not email:
-        causes.append("the provider has not verified your address ('email_verified' is not true)")
-    elif config.users:
-        causes.append("no rule matches your email address")
+    if config.groups:
+        causes.append(_explain_unmatched_groups(config, claims))
+    if config.users:
+        causes.append(_explain_unmatched_email(claims))
     raise ForbiddenError(
         f"{(claims.email or claims.subject)[:80]!r} has no role: {', and '.join(causes)}",
         hint="an administrator must correct the provider's claims or group memberships, or add a "
         "rule with certmesh login enable",
     )
+
+
+def _explain_unmatched_groups(config: LoginConfig, claims: VerifiedClaims) -> str:
+    if claims.groups is None:
+        return f"the ID token has no {config.groups_claim!r} claim"
+    names = [repr(group[:60]) for group in claims.groups]
+    shown = sum(total <= GROUPS_TEXT_MAX for total in accumulate(len(n) + 2 for n in names))
+    groups = abbreviate_list(names, limit=shown)
+    return f"no rule matches your groups ({groups or 'none'})"
+
+
+def _explain_unmatched_email(claims: VerifiedClaims) -> str:
+    if not claims.email:
+        return "the ID token has no 'email' claim"
+    if not get_verified_email(claims):
+        return "the provider has not verified your address ('email_verified' is not true)"
+    return "no rule matches your email address"

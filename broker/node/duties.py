@@ -10,14 +10,14 @@ from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.logic.write_limits import RateQuota
 from broker.node import standby_levels
-from broker.node.logic.presence import MISSED_RUNS_MAX
+from broker.node.logic.presence import MISSED_RUNS_MAX, MemberPresence
 from broker.node.state import NodeState
 from broker.units import Millis, UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.deployments import Duties
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.facts import MemberDutiesChanged
-from broker.wire.ssh_trust import UNCHECKED
+from broker.wire.ssh_trust import UNCHECKED, SSHHostReport
 
 NONE = Duties()
 MEMBERS_PER_SCAN = 256
@@ -26,19 +26,27 @@ CHANGE_QUOTA = RateQuota(30, 600_000)
 
 def get(node: NodeState, member_id: str) -> Duties:
     """Return the duties in a host's last report, or those in the journal if they are newer."""
-    record, beat = read_journal(node).get(member_id), node.presence.get(member_id)
-    is_own = node.membership is not None and member_id == node.membership.member_id
-    if record and not is_own and (beat is None or beat.seen_at < record.seen_at):
+    record = read_journal(node).get(member_id)
+    beat = node.presence.get(member_id)
+    if node.membership is not None and member_id == node.membership.member_id:
+        ssh = node.own_certificate.ssh
+        beat = None
+    elif record and (beat is None or beat.seen_at < record.seen_at):
         return record.duties
-    own = node.own_certificate
-    ssh = own.ssh if is_own else beat.ssh if beat else None
+    else:
+        ssh = beat.ssh if beat else None
     if record and ssh == UNCHECKED:  # the host has only just started
         return record.duties
-    beat = None if is_own else beat
-    row, host = node.deployments.get(member_id), node.deployments.get_host(member_id)
-    probed = (r.label for r in row.reports if r.state == "served") if row else ()
-    duties = Duties(
-        services=tuple(sorted({*probed, *(row.servers if row else ())})),
+    duties = _build_from_reports(node, member_id, beat, ssh)
+    return duties if _has_any(duties) else NONE
+
+
+def _build_from_reports(
+    node: NodeState, member_id: str, beat: MemberPresence | None, ssh: SSHHostReport | None
+) -> Duties:
+    host = node.deployments.get_host(member_id)
+    return Duties(
+        services=_list_services(node, member_id),
         host=host.has_probes or host.has_hooks or bool(beat and beat.served == "served"),
         ssh=ssh is not None,
         ssh_logins=ssh is not None and ssh.accepts_users,
@@ -48,7 +56,18 @@ def get(node: NodeState, member_id: str) -> Duties:
         often_off=host.often_off,
         ssh_allow=(ssh.allow or ()) if ssh else (),
     )
-    return duties if duties.services or duties.host or duties.ssh or duties.check else NONE
+
+
+def _list_services(node: NodeState, member_id: str) -> tuple[str, ...]:
+    row = node.deployments.get(member_id)
+    if not row:
+        return ()
+    probed = (report.label for report in row.reports if report.state == "served")
+    return tuple(sorted({*probed, *row.servers}))
+
+
+def _has_any(duties: Duties) -> bool:
+    return bool(duties.services or duties.host or duties.ssh or duties.check)
 
 
 def read_journal(node: NodeState) -> dict[str, MemberDutiesChanged]:

@@ -18,7 +18,7 @@ from broker.authority.revocation import record_revocation, revoke_certificates_b
 from broker.authority.shared_names import was_intended
 from broker.core.batch import Batch
 from broker.ledger.ledger import Ledger
-from broker.ledger.rows import GuestRow, MeshRow
+from broker.ledger.rows import GuestRow, MemberRow, MeshRow
 from broker.units import UnixSeconds
 from broker.wire import facts
 
@@ -55,32 +55,44 @@ def _find_for_record(
     if isinstance(fact, facts.MemberJoined | facts.MemberRenamed):
         member = ledger.member(fact.member_id)
         if member is not None and member.state == "active":
-            # As in a join, a member's own addresses reserve nothing.
-            sans = [name for name in member.sans if name not in member.endpoint.addresses]
-            claims = name_registry.list_member_name_claims(
-                mesh, member.host, sans, member.member_id
-            )
+            claims = _list_member_claims(mesh, member)
             yield from _find_guest_label_conflicts(ledger, member.host)
     elif isinstance(fact, facts.GuestCreated | facts.GuestNamesChanged):
         if (guest := ledger.get_guest(fact.guest_id)) is not None and guest.is_active:
-            claims = [
-                name_registry.NameClaim("granted", guest.guest_id, guest.label, n)
-                for n in guest.names
-            ]
+            claims = _list_granted_claims(guest)
             yield from _find_guest_label_conflicts(ledger, guest.label)
     elif isinstance(fact, facts.GuestCertificateIssued):
-        guest, row = ledger.get_guest(fact.guest_id), ledger.find_certificate(fact.serial)
-        if (
-            guest is not None
-            and row is not None
-            and row.revoked_at is None
-            and row.not_after >= now
-        ):
-            validated = (name for name in fact.names if name not in guest.names)
-            claims = [
-                name_registry.NameClaim("validated", guest.guest_id, guest.label, n)
-                for n in validated
-            ]
+        claims = _list_validated_claims(ledger, fact, now)
+    yield from _find_claim_conflicts(ledger, mesh, claims, now)
+
+
+def _list_member_claims(mesh: MeshRow, member: MemberRow) -> list[name_registry.NameClaim]:
+    # As in a join, a member's own addresses reserve nothing.
+    sans = [name for name in member.sans if name not in member.endpoint.addresses]
+    return name_registry.list_member_name_claims(mesh, member.host, sans, member.member_id)
+
+
+def _list_granted_claims(guest: GuestRow) -> list[name_registry.NameClaim]:
+    return [name_registry.NameClaim("granted", guest.guest_id, guest.label, n) for n in guest.names]
+
+
+def _list_validated_claims(
+    ledger: Ledger, fact: facts.GuestCertificateIssued, now: int
+) -> list[name_registry.NameClaim]:
+    """Return the names that a guest holds only through this certificate, while it is valid."""
+    guest = ledger.get_guest(fact.guest_id)
+    row = ledger.find_certificate(fact.serial)
+    if guest is None or row is None:
+        return []
+    if row.revoked_at is not None or row.not_after < now:
+        return []
+    validated = (name for name in fact.names if name not in guest.names)
+    return [name_registry.NameClaim("validated", guest.guest_id, guest.label, n) for n in validated]
+
+
+def _find_claim_conflicts(
+    ledger: Ledger, mesh: MeshRow, claims: Iterable[name_registry.NameClaim], now: int
+) -> Iterator[Conflict]:
     for claim in claims:
         for other in name_registry.find_conflicting_name_claims(ledger, mesh, claim, now):
             if (claim.is_guest or other.is_guest) and not was_intended(ledger, claim, other):

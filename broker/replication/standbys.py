@@ -351,10 +351,8 @@ def _get_standby_readiness(
 ) -> tuple[str, str]:
     failover, election = replication.failover, replication.node.election
     assert election is not None
-    report, heard_ms = (
-        failover.role_reports.get(host),
-        election.contacts.get_last_contact_time_ms(host),
-    )
+    report = failover.role_reports.get(host)
+    heard_ms = election.contacts.get_last_contact_time_ms(host)
     grace_ms = replication.settings.failover.grace.ms
     if host in election.attendance.stopped:
         return "away", "it was shut down"
@@ -366,24 +364,25 @@ def _get_standby_readiness(
     is_rival = report.serving and election.is_serving_as_primary and report.term >= election.term
     if is_rival and replication.ledger.is_shared:
         return "unready", "it is the primary of another database; check its broker.database"
+    return _judge_role_report(replication, host, report, now_ms)
+
+
+def _judge_role_report(
+    replication: ReplicationState, host: str, report: KeyHolderRoleReport, now_ms: Millis
+) -> tuple[str, str]:
+    """Return the state of a key holder that is in contact, and the reason for it."""
+    failover = replication.failover
     if report.role == "primary":
         fault = reachability.explain_faulty_standby(failover, host, now_ms)
         return "unready" if fault else "primary", fault
+    if not report.promotable:
+        return _map_unready_reason_to_state(report.reason or "unready"), report.reason
     followers = None if replication.ledger.is_shared else replication.node.followers
-    if (
-        report.promotable
-        and followers is not None
-        and not followers.get_durable_sequence(report.host)
-    ):
+    if followers is not None and not followers.get_durable_sequence(report.host):
         return "unready", "has not started replicating in this term yet"
-    if (
-        report.promotable
-        and (problem := reachability.find_standby_problem(failover, host, now_ms)) is not None
-    ):
+    if (problem := reachability.find_standby_problem(failover, host, now_ms)) is not None:
         return problem
-    return _map_unready_reason_to_state(
-        "" if report.promotable else report.reason or "unready"
-    ), report.reason
+    return _map_unready_reason_to_state(""), report.reason
 
 
 def _make_unreachable_standby_hint(replication: ReplicationState, host: str, reason: str) -> str:

@@ -80,35 +80,8 @@ def record_heartbeat(
     """
     node = roster.node
     mesh = node.require_key_holder_role()
-    try:
-        member = peer_auth.authorize_member(node, batch, caller, request.peer)
-    except MeshError:
-        _track_unrecorded_certificate(node, batch, request.peer)
-        _record_contact_from_unknown_certificate(roster, batch, caller, request)
-        raise
-    if request.peer.serial != member.current_serial:
-        _track_unrecorded_certificate(node, batch, request.peer)
-    if node.fenced_by:  # an answer would keep the member from looking for the real CA
-        if node.election is not None and not request.timer_s:
-            node.election.record_contact(member.host, caller.now_ms)
-        raise NotPrimaryError(node.explain_fence())
-    presence = MemberPresence(
-        seen_at=caller.now,
-        served_serial=request.served_serial,
-        served=request.served,
-        bundle_sequence=request.bundle_sequence,
-        skew_s=request.clock - caller.now,
-        trusts=request.trusts,
-        bundle_term=request.bundle_term,
-        next_key=request.next_key,
-        crl_until=request.crl_until,
-        timer_s=request.timer_s if member.role == "member" else 0,
-        ssh=request.ssh,
-        fact_level=request.fact_level,
-        check_crl=request.check_crl,
-        sessions=request.sessions,
-        copies=request.copies,
-    )
+    member = _admit_sender(roster, batch, caller, request)
+    presence = _build_presence(member, request, caller.now)
     original_address = clone_detection.find_original_address(
         node, member, request.peer, request.life, caller.now_ms
     )
@@ -120,15 +93,7 @@ def record_heartbeat(
         _pass_member_observations_to_election(roster, batch, caller, member, request)
     copy_offer = None
     if node.is_active_primary and not original_address:
-        _update_member_endpoint(roster, batch, caller, member, request)
-        if post_restore.mark_member_reconnected(roster.failover, batch, member.host):
-            member_queries.schedule_member_bundle_fetch(
-                roster.failover, batch, member, _get_bundle_version(request)
-            )
-        machine_key.register_on_first_use(roster.authority, batch, member, request.holder_key)
-        renew.adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
-        if request.served_serial:
-            _record_served_cert(roster, batch, member, request)
+        _record_changes_on_primary(roster, batch, caller, member, request)
         if request.copies is not None:
             copy_offer = roster.answer_copy_report(member, request.copies, caller.now)
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
@@ -141,9 +106,7 @@ def record_heartbeat(
         clock=caller.now,
         next_beat_ms=compute_heartbeat_interval_ms(node),
         gossip=build_outgoing_gossip(roster.failover, caller.now_ms, caller.now),
-        nominated=node.is_active_primary
-        and not presence.timer_s
-        and (member.nominated or member.role == "standby"),
+        nominated=_is_nominated(node, member, presence),
         renew_serial=_get_serial_due_for_renewal(roster, member, caller.now)
         if presence.timer_s
         else "",
@@ -154,14 +117,81 @@ def record_heartbeat(
         wants_bundle=member_queries.is_bundle_version_unseen(
             roster.failover, member.host, _get_bundle_version(request)
         ),
-        tells=request.audience == roster.settings.notify.recipients_checksum != ""
-        if node.is_active_primary
-        else None,
+        tells=_has_same_alert_recipients(roster, request),
         fact_level=CURRENT_LEVEL,
         deployments=deployments.build_reply(
             node, member.member_id, request.deployments, is_standby=member.role == "standby"
         ),
     )
+
+
+def _admit_sender(
+    roster: RosterState, batch: Batch, caller: Caller, request: RecordHeartbeat
+) -> MemberRow:
+    """Return the member that sent a heartbeat, or raise if this node must not answer it."""
+    node = roster.node
+    try:
+        member = peer_auth.authorize_member(node, batch, caller, request.peer)
+    except MeshError:
+        _track_unrecorded_certificate(node, batch, request.peer)
+        _record_contact_from_unknown_certificate(roster, batch, caller, request)
+        raise
+    if request.peer.serial != member.current_serial:
+        _track_unrecorded_certificate(node, batch, request.peer)
+    if node.fenced_by:  # an answer would keep the member from looking for the real CA
+        if node.election is not None and not request.timer_s:
+            node.election.record_contact(member.host, caller.now_ms)
+        raise NotPrimaryError(node.explain_fence())
+    return member
+
+
+def _build_presence(
+    member: MemberRow, request: RecordHeartbeat, now: UnixSeconds
+) -> MemberPresence:
+    return MemberPresence(
+        seen_at=now,
+        served_serial=request.served_serial,
+        served=request.served,
+        bundle_sequence=request.bundle_sequence,
+        skew_s=request.clock - now,
+        trusts=request.trusts,
+        bundle_term=request.bundle_term,
+        next_key=request.next_key,
+        crl_until=request.crl_until,
+        timer_s=request.timer_s if member.role == "member" else 0,
+        ssh=request.ssh,
+        fact_level=request.fact_level,
+        check_crl=request.check_crl,
+        sessions=request.sessions,
+        copies=request.copies,
+    )
+
+
+def _record_changes_on_primary(
+    roster: RosterState, batch: Batch, caller: Caller, member: MemberRow, request: RecordHeartbeat
+) -> None:
+    _update_member_endpoint(roster, batch, caller, member, request)
+    if post_restore.mark_member_reconnected(roster.failover, batch, member.host):
+        member_queries.schedule_member_bundle_fetch(
+            roster.failover, batch, member, _get_bundle_version(request)
+        )
+    machine_key.register_on_first_use(roster.authority, batch, member, request.holder_key)
+    renew.adopt_standby_issuing_cert_if_newer(roster.authority, batch, member, request.issuing)
+    if request.served_serial:
+        _record_served_cert(roster, batch, member, request)
+
+
+def _is_nominated(node: NodeState, member: MemberRow, presence: MemberPresence) -> bool:
+    if not node.is_active_primary or presence.timer_s:
+        return False
+    return member.nominated or member.role == "standby"
+
+
+def _has_same_alert_recipients(roster: RosterState, request: RecordHeartbeat) -> bool | None:
+    """Return whether the primary alerts the member's recipients, or None on any other node."""
+    if not roster.node.is_active_primary:
+        return None
+    return request.audience == roster.settings.notify.recipients_checksum != ""
 
 
 def _pass_member_observations_to_election(

@@ -88,22 +88,41 @@ def compare(
         feature = shared.FEATURES.get(wanted.feature)
         if not wanted.is_on or found.problem or feature is None:
             continue
-        if found.is_on:
-            keys = [k for k, digest in wanted.digests.items() if found.digests.get(k) != digest]
-        else:  # a missing target is reported once, not also as missing options
-            keys = [feature.keys[0]] if feature.name != "notify" else []
-        own = [key for key in keys if key in found.own]
-        if own:
-            effect = "differs from the primary's" if found.is_on else "turns it off"
-            unset = " ".join(found.own if feature.is_target else own)
-            hint = f"on {standby}: certmesh config unset {unset}"
-            yield _build_gap(feature.name, f"its own setting {own[0]} {effect}", hint)
+        keys = _list_differing_keys(feature, wanted, found)
+        if gap := _find_override(feature, keys, standby, found):
+            yield gap
         elif unshared := [key for key in keys if key in wanted.own]:
             hint = f"on {primary}: certmesh config share"
             yield _build_gap(feature.name, f"{unshared[0]} is set only on {primary}", hint)
         elif keys and not is_changing:
             hint = f"on {standby}: certmesh status"
             yield _build_gap(feature.name, "it has not applied the shared settings", hint)
+    yield from _iter_reported_problems(offered)
+
+
+def _list_differing_keys(
+    feature: shared.Feature, wanted: FeatureReport, found: FeatureReport
+) -> list[str]:
+    if found.is_on:
+        return [key for key, digest in wanted.digests.items() if found.digests.get(key) != digest]
+    # A missing target is reported once, not also as missing options.
+    return [feature.keys[0]] if feature.name != "notify" else []
+
+
+def _find_override(
+    feature: shared.Feature, keys: Sequence[str], standby: str, found: FeatureReport
+) -> FailoverGap | None:
+    """Return a gap if the standby has its own value for one of the differing `keys`."""
+    own = [key for key in keys if key in found.own]
+    if not own:
+        return None
+    effect = "differs from the primary's" if found.is_on else "turns it off"
+    unset = " ".join(found.own if feature.is_target else own)
+    hint = f"on {standby}: certmesh config unset {unset}"
+    return _build_gap(feature.name, f"its own setting {own[0]} {effect}", hint)
+
+
+def _iter_reported_problems(offered: Reports) -> Iterator[FailoverGap]:
     for found in offered:
         if found.problem:
             yield _build_gap(found.feature, found.problem, found.hint)

@@ -27,6 +27,8 @@ from broker.wire.ssh_trust import SSHUsage
 
 FINGERPRINTS_MAX = 200
 
+_Records = list[SSHRevoked | SSHLabelRevoked]
+
 
 def revoke_ssh_user(
     roster: RosterState, batch: Batch, caller: Caller, request: wire.RevokeSSHUser
@@ -44,7 +46,38 @@ def revoke_ssh_user(
     roster.node.require_active_primary_role()
     ledger, keys = roster.ledger, _find_keys_to_revoke(roster, request)
     usage: SSHUsage = "host" if request.host_key else "user"
-    wanted: list[SSHRevoked | SSHLabelRevoked] = []
+    wanted, is_new = _plan_records(roster, caller, request, usage, keys)
+    possible, obstacles = _select_possible(roster, caller, wanted)
+    if obstacles and not possible and not _is_already_enforced(ledger, usage, request.label, keys):
+        raise obstacles[0]
+    if not request.dry_run:
+        for record in possible:
+            authority.record_ssh_revocation(roster, batch, record, request.operator)
+    if request.host_key:
+        hosts = enforcement.Enforcement()
+    else:
+        hosts = check_hosts(roster, caller, is_pending=request.dry_run and bool(possible))
+    return wire.SSHRevocationAnswer(
+        tuple(map(format_fingerprint, keys[-FINGERPRINTS_MAX:])),
+        not (is_new and possible),
+        *hosts,
+        covers_keys=_covers_keys(ledger, usage, keys, possible),
+        covers_label=_covers_label(ledger, request.label, wanted, possible),
+        obstacle="; ".join(f"{error.detail}; {error.hint}" for error in obstacles)[:1024],
+        restored_at=gaps.find_open(roster.ledger).restored_at if request.label else None,
+    )
+
+
+def _plan_records(
+    roster: RosterState,
+    caller: Caller,
+    request: wire.RevokeSSHUser,
+    usage: SSHUsage,
+    keys: tuple[str, ...],
+) -> tuple[_Records, bool]:
+    """Return the records to write, and whether a key or the label was not revoked before."""
+    ledger = roster.ledger
+    wanted: _Records = []
     if new := tuple(key for key in keys if not ledger.is_ssh_key_revoked(usage, key)):
         label = request.label or _name_key(ledger, usage, new[0])
         wanted.append(SSHRevoked(usage, label, request.reason, new))
@@ -53,43 +86,42 @@ def revoke_ssh_user(
         fact := plan_label_revocation(roster, caller, request.label, request.reason)
     ):
         wanted.append(fact)
-    possible, obstacles = [], list[ConflictError]()
+    return wanted, is_new
+
+
+def _select_possible(
+    roster: RosterState, caller: Caller, wanted: _Records
+) -> tuple[_Records, list[ConflictError]]:
+    """Return the records that can be written, and the errors that prevent the others."""
+    possible: _Records = []
+    obstacles: list[ConflictError] = []
     for record in wanted:
         try:
             require_replicable(roster.node, record)
-            require_room(ledger, record, caller.now)
+            require_room(roster.ledger, record, caller.now)
         except (StandbyTooOldError, RevocationListFullError) as error:
             obstacles.append(error)
         else:
             possible.append(record)
-    if obstacles and not possible and not _is_already_enforced(ledger, usage, request.label, keys):
-        raise obstacles[0]
-    for record in () if request.dry_run else possible:
-        authority.record_ssh_revocation(roster, batch, record, request.operator)
-    is_pending = request.dry_run and bool(possible)
-    hosts = (
-        enforcement.Enforcement()
-        if request.host_key
-        else check_hosts(roster, caller, is_pending=is_pending)
-    )
-    listed = {*_list_enforced_keys(ledger, usage)}
-    listed.update(
-        key for record in possible if isinstance(record, SSHRevoked) for key in record.keys
-    )
-    blocked = [record for record in wanted if record not in possible]
-    return wire.SSHRevocationAnswer(
-        tuple(map(format_fingerprint, keys[-FINGERPRINTS_MAX:])),
-        not (is_new and possible),
-        *hosts,
-        covers_keys=listed.issuperset(keys),
-        covers_label=any(isinstance(record, SSHLabelRevoked) for record in possible)
-        or (
-            _is_label_listed(ledger, request.label)
-            and not any(isinstance(record, SSHLabelRevoked) for record in blocked)
-        ),
-        obstacle="; ".join(f"{error.detail}; {error.hint}" for error in obstacles)[:1024],
-        restored_at=gaps.find_open(roster.ledger).restored_at if request.label else None,
-    )
+    return possible, obstacles
+
+
+def _covers_keys(
+    ledger: Ledger, usage: SSHUsage, keys: tuple[str, ...], possible: _Records
+) -> bool:
+    listed = set(_list_enforced_keys(ledger, usage))
+    for record in possible:
+        if isinstance(record, SSHRevoked):
+            listed.update(record.keys)
+    return listed.issuperset(keys)
+
+
+def _covers_label(ledger: Ledger, label: str, wanted: _Records, possible: _Records) -> bool:
+    """If the label needs a new record, an earlier one in the hosts' lists is not enough."""
+    for record in wanted:
+        if isinstance(record, SSHLabelRevoked):
+            return record in possible
+    return _is_label_listed(ledger, label)
 
 
 def is_label_revoked(ledger: Ledger, label: str) -> bool:

@@ -280,18 +280,39 @@ def plan_supervisord_group_changes(
     """
     unwanted = {*unneeded, *(KEY_HOLDER_GROUPS if keyless else ())}
     on_demand = {*needed, *(("validator",) if needs_validator else ())}
-    wanted = [
+    wanted = _list_wanted_groups(on_demand, unwanted)
+    present = {*unknown, *(row.group for row in rows)}
+    surplus = _select_surplus(rows, wanted, unwanted)
+    return ProcessGroupChanges(
+        to_add=tuple(name for name in wanted if name not in present),
+        to_start=_select_startable(rows, wanted, stopped),
+        to_stop=tuple(row for row in surplus if row.state in RUNNING_STATES),
+        to_remove=_list_stopped_groups(surplus),
+    )
+
+
+def _list_wanted_groups(on_demand: Collection[str], unwanted: Collection[str]) -> list[str]:
+    return [
         name
         for name in dict.fromkeys((*KEY_HOLDER_GROUPS, *ON_DEMAND_GROUPS))
         if name not in unwanted and (name in on_demand or name not in ON_DEMAND_GROUPS)
     ]
-    present = {*unknown, *(row.group for row in rows)}
+
+
+def _select_surplus(
+    rows: Sequence[ProcessInfo], wanted: Collection[str], unwanted: Collection[str]
+) -> list[ProcessInfo]:
+    return [r for r in rows if r.group in unwanted or (r.is_dormant and r.group not in wanted)]
+
+
+def _select_startable(
+    rows: Sequence[ProcessInfo], wanted: Collection[str], stopped: Collection[str]
+) -> tuple[ProcessInfo, ...]:
     idle = (r for r in rows if r.is_dormant or (r.program in stopped and r.state in STOPPED_STATES))
-    surplus = [r for r in rows if r.group in unwanted or (r.is_dormant and r.group not in wanted)]
-    busy = {row.group for row in surplus if row.state not in STOPPED_STATES}
-    return ProcessGroupChanges(
-        to_add=tuple(name for name in wanted if name not in present),
-        to_start=tuple(row for row in idle if row.group in wanted),
-        to_stop=tuple(row for row in surplus if row.state in RUNNING_STATES),
-        to_remove=tuple(sorted({row.group for row in surplus} - busy)),
-    )
+    return tuple(row for row in idle if row.group in wanted)
+
+
+def _list_stopped_groups(rows: Sequence[ProcessInfo]) -> tuple[str, ...]:
+    """Return the groups in which all of these processes have stopped."""
+    busy = {row.group for row in rows if row.state not in STOPPED_STATES}
+    return tuple(sorted({row.group for row in rows} - busy))

@@ -1,6 +1,6 @@
 """Keep a node's service certificates deployed when it moves into the system unit."""
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import msgspec
@@ -30,27 +30,41 @@ def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
         original = read_config(directory, file.stem)
         if original is None or read_status(directory, file.stem).is_withdrawn:
             continue  # it does not work now either, and `cert list` says so
-        config, item = original, f"service {original.label}"
+        config = original
         if move.from_root and (config.place or config.destination.has_reload):
             destinations[config.label] = replace(config.destination, owner=config.owner or "root")
             config = replace(config, helper=helper.socket)
-        elif config.place and not config.helper and not Path(config.place).is_relative_to(ctx.home):
-            show = ctx.format_command(f"cert show {config.label}")
-            hint = f"start the node, and run with sudo the line that this prints: {show}"
-            yield Obstacle(item, f"the unit may not write to {config.place}", hint)
-        command = conversion.strip_sudo(config.command) if config.command else ()
-        if command and move.from_root and polkit.is_grantable(command):
-            config = replace(config, command=command, run_as="")
-            grant = polkit.parse_grant(ACCOUNT, command)
-            yield conversion.build_grant_step(ctx, item, config.label, grant)
-        elif command and (obstacle := _find_command_obstacle(move, config)):
+        elif obstacle := _find_place_obstacle(move, config):
             yield obstacle
-        elif move.from_root:
-            config = replace(config, run_as="")
+        config = yield from _convert_command(move, config)
         if config != original:
             yield _build_edit_step(file, original, config)
     if destinations:
         yield from helper.build_install_steps(ACCOUNT, destinations)
+
+
+def _find_place_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstacle | None:
+    if not config.place or config.helper or Path(config.place).is_relative_to(move.ctx.home):
+        return None
+    show = move.ctx.format_command(f"cert show {config.label}")
+    hint = f"start the node, and run with sudo the line that this prints: {show}"
+    return Obstacle(f"service {config.label}", f"the unit may not write to {config.place}", hint)
+
+
+def _convert_command(
+    move: Move, config: ServiceCertificateConfig
+) -> Generator[UndoableStep | Obstacle, None, ServiceCertificateConfig]:
+    """Yield the grant that the COMMAND needs, or its obstacle. Return the new configuration."""
+    command = conversion.strip_sudo(config.command) if config.command else ()
+    if command and move.from_root and polkit.is_grantable(command):
+        config = replace(config, command=command, run_as="")
+        grant = polkit.parse_grant(ACCOUNT, command)
+        yield conversion.build_grant_step(move.ctx, f"service {config.label}", config.label, grant)
+    elif command and (obstacle := _find_command_obstacle(move, config)):
+        yield obstacle
+    elif move.from_root:
+        config = replace(config, run_as="")
+    return config
 
 
 def _find_command_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstacle | None:

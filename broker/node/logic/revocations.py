@@ -194,6 +194,27 @@ def remember_missing_from_bundle(
     """
     listed = list_revocations_in_bundle(offered)
     dropped = {k: at for k, at in list_revocations_in_bundle(installed).items() if k not in listed}
+    lost = _select_lost(dropped, installed, offered, now)
+    departed = {
+        k: at or EXPIRED
+        for k, at in dropped.items()
+        if is_serial_revocation_key(k) and k not in lost
+    }
+    memory = _settle_omitted(memory, listed, departed, now)
+    memory = remember_with_proof(
+        memory, lost, RevocationProof(bundle=installed_bytes), installed.pin
+    )
+    pins = set(trusted_pins)
+    for kept in memory.proofs:
+        if kept.pin not in pins:  # the CA was retired, so its signature proves nothing any more
+            memory = forget_revocation_proof(memory, kept.proof, offered, expire=True)
+    return memory
+
+
+def _select_lost(
+    dropped: dict[str, int], installed: TrustBundleContents, offered: TrustBundleContents, now: int
+) -> dict[str, int]:
+    """Return the dropped revocations that `offered` should still have listed."""
     cut = {
         SERIALS_LIST if name == OUTGROWN_LIST else name for name in find_incomplete_lists(offered)
     }
@@ -203,35 +224,28 @@ def remember_missing_from_bundle(
         is_same_term = offered.head.term == installed.head.term
         return is_same_term and (is_earlier_release or name in cut) and not is_enforced_list(name)
 
-    lost = {
+    return {
         k: at
         for k, at in dropped.items()
         if not (is_routine(get_list_name(k)) or has_revocation_expired(at, now))
     }
-    departed = {
-        k: at or EXPIRED
-        for k, at in dropped.items()
-        if is_serial_revocation_key(k) and k not in lost
-    }
+
+
+def _settle_omitted(
+    memory: RememberedRevocations, listed: dict[str, int], departed: dict[str, int], now: int
+) -> RememberedRevocations:
+    """Drop the omitted revocations that are `listed` again, and file expired ones as departed."""
     omitted = {
         k: at
         for k, at in memory.omitted.items()
         if k not in listed and not has_revocation_expired(at, now)
     }
     expired = {k: at for k, at in memory.omitted.items() if has_revocation_expired(at, now)}
-    memory = replace(
+    return replace(
         memory,
         omitted=omitted,
         departed=keep_newest_revocations(memory.departed | departed | expired),
     )
-    memory = remember_with_proof(
-        memory, lost, RevocationProof(bundle=installed_bytes), installed.pin
-    )
-    pins = set(trusted_pins)
-    for kept in memory.proofs:
-        if kept.pin not in pins:  # the CA was retired, so its signature proves nothing any more
-            memory = forget_revocation_proof(memory, kept.proof, offered, expire=True)
-    return memory
 
 
 def remember_with_proof(

@@ -72,6 +72,19 @@ class LogLine(msgspec.Struct, frozen=True):
     detail: str = ""
 
 
+class _Pass(msgspec.Struct, frozen=True):
+    """The outcome of running each worker once. An error is "" if the worker succeeded."""
+
+    heartbeat_error: str
+    sync_error: str
+    renewal_error: str
+    renewal_tried_at: int
+
+    @property
+    def has_synced_without_heartbeat(self) -> bool:
+        return bool(self.heartbeat_error) and not self.sync_error
+
+
 class TimerMemberRun:
     """A context manager for the broker and worker processes of one `certmesh sync` run.
 
@@ -113,37 +126,18 @@ class TimerMemberRun:
         self._start(BROKER)
         # The broker learns from the renewal worker that there is a certificate to connect with.
         self._run_once(RENEWAL)
-        reached, state = False, self._read_comparable_heartbeat_state()
-        unreachable = sync_error = renewal_error = ""
-        tried_at = 0
-        for number in range(PASSES_MAX):
-            unreachable = self._run_once(HEARTBEAT)
-            if unreachable and wait_for_ca and number == 0 and self._settings.discovery.mdns:
-                unreachable = self._retry_heartbeat_with_mdns_addresses()
-            reached = reached or not unreachable
-            sync_error, tried_at = self._run_once(ROSTER_SYNC), wall_clock_s()
-            renewal_error = self._run_once(RENEWAL)
-            before, state = state, self._read_comparable_heartbeat_state()
-            if state != before or (number == 0 and unreachable and not sync_error):
-                continue
-            if not (wait_for_ca and reached and state.targets) or number == PASSES_MAX - 1:
-                break
-            delay_ms = RETRY_DELAY_MS if sync_error else self._get_rate_limit_delay_ms(tried_at)
-            if not delay_ms or boottime_ms() + delay_ms + RETRY_DELAY_MS >= self._deadline_ms:
-                break
-            select.poll().poll(delay_ms)
-        if wait_for_ca and reached and not renewal_error and self._is_renewal_due(tried_at):
-            renewal_error = STILL_DUE
-        errors = {ROSTER_SYNC: sync_error, RENEWAL: renewal_error}
+        reached, last = self._run_passes(wait_for_ca=wait_for_ca)
+        errors = {ROSTER_SYNC: last.sync_error, RENEWAL: last.renewal_error}
+        expects_renewal = wait_for_ca and reached and not last.renewal_error
+        if expects_renewal and self._is_renewal_due(last.renewal_tried_at):
+            errors[RENEWAL] = STILL_DUE
         if self._settings.notify.recipients_checksum:
             errors[NOTIFY] = self._run_once(NOTIFY)
-        code = ProblemCode.PROCESS_ERROR if reached else ProblemCode.SYNC_UNREACHABLE
-        problems = (
-            Problem(code, text[:TEXT_LENGTH_MAX], worker)
-            for worker, text in (errors if reached else {"": unreachable}).items()
-            if text
-        )
-        return timer.SyncResult(reached, tuple(problems))
+        if reached:
+            problems = _build_problems(ProblemCode.PROCESS_ERROR, errors)
+        else:
+            problems = _build_problems(ProblemCode.SYNC_UNREACHABLE, {"": last.heartbeat_error})
+        return timer.SyncResult(reached, problems)
 
     def add_status_warnings(self, result: timer.SyncResult) -> timer.SyncResult:
         """Add the warnings of `certmesh status`."""
@@ -164,6 +158,43 @@ class TimerMemberRun:
             if self._wait(console, POLL_INTERVAL_MS) is not None:
                 raise InternalError("the admin API did not start", hint=f"see {self._log_path}")
             self._raise_if_broker_exited_or_timed_out(CONSOLE)
+
+    def _run_passes(self, *, wait_for_ca: bool) -> tuple[bool, _Pass]:
+        """Return whether any heartbeat reached the CA, and the last pass."""
+        reached = False
+        state = self._read_comparable_heartbeat_state()
+        for number in range(PASSES_MAX):
+            is_first = number == 0
+            before = state
+            last = self._run_pass(may_search=wait_for_ca and is_first)
+            reached = reached or not last.heartbeat_error
+            state = self._read_comparable_heartbeat_state()
+            if state != before or (is_first and last.has_synced_without_heartbeat):
+                continue
+            may_wait = wait_for_ca and reached and bool(state.targets)
+            if not may_wait or number == PASSES_MAX - 1 or not self._wait_for_retry(last):
+                break
+        return reached, last
+
+    def _run_pass(self, *, may_search: bool) -> _Pass:
+        heartbeat_error = self._run_once(HEARTBEAT)
+        if heartbeat_error and may_search and self._settings.discovery.mdns:
+            heartbeat_error = self._retry_heartbeat_with_mdns_addresses()
+        sync_error = self._run_once(ROSTER_SYNC)
+        tried_at = wall_clock_s()
+        renewal_error = self._run_once(RENEWAL)
+        return _Pass(heartbeat_error, sync_error, renewal_error, tried_at)
+
+    def _wait_for_retry(self, last: _Pass) -> bool:
+        """Wait until another pass can help. Return False at once if none can in the time left."""
+        if last.sync_error:
+            delay_ms = RETRY_DELAY_MS
+        else:
+            delay_ms = self._get_rate_limit_delay_ms(last.renewal_tried_at)
+        if not delay_ms or boottime_ms() + delay_ms + RETRY_DELAY_MS >= self._deadline_ms:
+            return False
+        select.poll().poll(delay_ms)
+        return True
 
     def _is_renewal_due(self, at: int) -> bool:
         own = self._ask_broker(Service.CONSOLE, GetStatus(limit=1), StatusView).own
@@ -270,6 +301,12 @@ class TimerMemberRun:
         if self._wait(pid, STOP_TIMEOUT_MS) is None:
             os.killpg(pid, signal.SIGKILL)
             self._wait(pid, STOP_TIMEOUT_MS)
+
+
+def _build_problems(code: ProblemCode, errors: dict[str, str]) -> tuple[Problem, ...]:
+    return tuple(
+        Problem(code, text[:TEXT_LENGTH_MAX], worker) for worker, text in errors.items() if text
+    )
 
 
 def _get_program_name(module: str) -> str:
