@@ -20,7 +20,7 @@ from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from tests.support.faults.real_node import RealNode
 from tests.support.mesh.mesh_params import create_mesh_params
-from tests.support.polling import eventually
+from tests.support.polling import TIME_SCALE, eventually
 from tests.support.ports import reserve_ports
 from tests.system.faults.skew import patched_releases
 
@@ -41,7 +41,7 @@ mdns = false
 worker_dead_after = "60s"
 """
 ONE_SHOT_WORKERS = ("renewal", "gateway")
-REPLY_TIMEOUT_MS = 20_000
+REPLY_TIMEOUT_MS = int(20_000 * TIME_SCALE)
 pytestmark = [pytest.mark.faults]
 
 
@@ -200,7 +200,7 @@ def test_restarting_broker_after_upgrade_restarts_all_processes(tmp_path: Path) 
     tree = patched_releases.copy_source_tree(tmp_path)
     node = RealNode.create(PORT, environment=patched_releases.get_release_env_overrides(tree))
     try:
-        node.certmesh("up")
+        node.certmesh("up", "--timeout", f"{60 * TIME_SCALE:.0f}s")  # each process compiles
         eventually(node.is_status_ok, within_s=60)
         before = node.get_program_pids()
         patched_releases.patch_source_to_simulate_release(tree, "next")
