@@ -96,6 +96,7 @@ def test_port_that_still_speaks_http_is_explained():
         ("wiki.home.internal", {"root_command": ("touch", "/etc/traefik/tls.yml")}, True),
         ("wiki.home.internal", {"container": "edge", "probes": ("tcp://127.0.0.1:443",)}, True),
         ("wiki.home.internal", {"container": "app", "probes": ("tcp://127.0.0.1:8123",)}, False),
+        ("wiki.home.internal", {}, True),
         (DOCS, {"unit": "traefik"}, False),
     ],
 )

@@ -41,7 +41,9 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
             fits = config.label == usual
         else:
             has_name = protected_sites.covers(_read_server_names(directory, config), site.host)
-            fits = has_name and _reaches_proxy(config, proxy, site.port)
+            # Scripts rely on the usual label, however they reload the proxy.
+            is_usual = config.label == usual and not config.container
+            fits = has_name and (is_usual or _reaches_proxy(config, proxy, site.port))
         # The node can write this path, and it goes into a configuration that root reads.
         if fits and _PLAIN_PATH.fullmatch(config.place):
             return Choice(config.label, config.place, exists=True, container=config.container)
