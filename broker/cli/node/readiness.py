@@ -13,7 +13,7 @@ from broker.runtime.paths import Paths
 from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
 from broker.settings.sections import Settings
 from broker.wire.ids import Service
-from broker.wire.node import GetNode, ListWorkers, NodeEndpoint, WorkerView
+from broker.wire.node import GetNode, ListWorkers, NodeEndpoint, NodeView, WorkerView
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 CONNECT_TIMEOUT_S = 1.0
@@ -87,6 +87,16 @@ def _check_readiness_via_api(
         return NodeReadiness(pending, len(programs), locked, log)
     if node.mesh is None or (locked and node.role in ("primary", "standby")):
         return NodeReadiness("", len(programs), locked)
+    return _check_port_and_certificate(node, settings, programs, local_workers)
+
+
+def _check_port_and_certificate(
+    node: NodeView,
+    settings: Settings,
+    programs: tuple[SupervisedProgram, ...],
+    local_workers: list[WorkerView],
+) -> NodeReadiness:
+    locked = node.ca == "locked"
     gateway = next(
         (process for process in programs if process.name.startswith(Service.GATEWAY)), None
     )

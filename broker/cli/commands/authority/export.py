@@ -46,22 +46,16 @@ def export(
     """
     if bundle + coming + crl > 1:
         raise click.UsageError("--bundle, --next and --crl are mutually exclusive")
-    form = form or FORMAT_BY_SUFFIX.get(Path(output).suffix.lower(), "pem")
-    if form != "pem" and (bundle or (crl and form != "der")):
-        raise click.UsageError(
-            f"{'--bundle' if bundle else '--crl'} does not fit in {form} format; use --format pem"
-        )
-    require_format_fits(output, ("crl" if form == "pem" else "der-crl") if crl else form)
+    form = _choose_format(form, output, bundle=bundle, crl=crl)
     if form != "pem" and not output and (ctx.json or sys.stdout.isatty()):
         raise click.UsageError(f"--format {form} requires -o FILE")
     trust = ctx.create_api_client().get("/v1/ca/trust", CACertificatesAndCRLsReply)
-    text = (
-        _encode_next_root_pem(trust)
-        if coming
-        else _encode_crls_pem(trust)
-        if crl
-        else _encode_ca_chain_pem(trust, bundle=bundle)
-    )
+    if coming:
+        text = _encode_next_root_pem(trust)
+    elif crl:
+        text = _encode_crls_pem(trust)
+    else:
+        text = _encode_ca_chain_pem(trust, bundle=bundle)
     if form == "pem":
         content = text.encode()
     elif crl:
@@ -80,6 +74,17 @@ def export(
         ctx.screen.print_note(f"wrote {output}")
     else:
         click.echo(content, nl=False)
+
+
+def _choose_format(form: RootFormat | None, output: str, *, bundle: bool, crl: bool) -> RootFormat:
+    """Return the format, which must fit both the content and the file's extension."""
+    form = form or FORMAT_BY_SUFFIX.get(Path(output).suffix.lower(), "pem")
+    if form != "pem" and (bundle or (crl and form != "der")):
+        raise click.UsageError(
+            f"{'--bundle' if bundle else '--crl'} does not fit in {form} format; use --format pem"
+        )
+    require_format_fits(output, ("crl" if form == "pem" else "der-crl") if crl else form)
+    return form
 
 
 def _encode_ca_chain_pem(trust: CACertificatesAndCRLsReply, *, bundle: bool) -> str:

@@ -85,15 +85,7 @@ def add(
         for option, key in OPTION_KEYS[kind].items()
     }
     change_settings(ctx, values, dry_run=True)  # validate before asking for or storing a secret
-    secret_path, ca_path = _get_file_paths(ctx, kind)
-    files: dict[Path, bytes | None] = {}
-    if options["ca_file"] or not target.ca_file:
-        files[ca_path] = (
-            shared_files.read_ca_file(ctx, options["ca_file"]) if target.ca_file else None
-        )
-    files[secret_path] = (
-        _read_secret(ctx, target, options["secret_file"]) if target.secret_file else None
-    )
+    files = _read_target_files(ctx, target, options)
     change = _share_target(ctx, target, values, files) if is_shared else None
     has_new_files = False
     if change is None:
@@ -115,7 +107,29 @@ def add(
             "notify-add",
             {"target": kind, "changed": change.changed, "test": test, "holders": change.holders},
         )
-    test_command = ctx.format_command(f"notify test {kind}")
+    _print_test_result(ctx, target, result)
+
+
+def _read_target_files(
+    ctx: CLIContext, target: NotifyTarget, options: dict[str, Any]
+) -> dict[Path, bytes | None]:
+    """Return the new content of the node's copies, with None for a copy to delete."""
+    secret_path, ca_path = _get_file_paths(ctx, target.kind)
+    files: dict[Path, bytes | None] = {}
+    if options["ca_file"] or not target.ca_file:
+        files[ca_path] = (
+            shared_files.read_ca_file(ctx, options["ca_file"]) if target.ca_file else None
+        )
+    files[secret_path] = (
+        _read_secret(ctx, target, options["secret_file"]) if target.secret_file else None
+    )
+    return files
+
+
+def _print_test_result(
+    ctx: CLIContext, target: NotifyTarget, result: DeliveryResult | None
+) -> None:
+    test_command = ctx.format_command(f"notify test {target.kind}")
     if result is None:
         if target.likely_mistake:
             ctx.screen.warn(ProblemCode.NOTIFY_SUSPICIOUS_TARGET, target.likely_mistake)

@@ -80,12 +80,7 @@ def list_commands_to_match(mesh: MeshOptions, options: Mapping[str, Any]) -> lis
         wanted = {"profile": profile.name} | {f: getattr(profile, f) for f in PROFILE_FIELDS}
     is_open = wanted.pop("enrollment_open", mesh.enrollment_open)
     current = mesh.policy
-    if wanted.get("profile", current.profile) != current.profile:
-        # Setting the profile resets the other fields, so only the overrides need to follow it.
-        defaults = PROFILES[wanted["profile"]]
-        differing = {f: v for f, v in wanted.items() if v != getattr(defaults, f, None)}
-    else:
-        differing = {f: v for f, v in wanted.items() if v != getattr(current, f)}
+    differing = _find_policy_changes(current, wanted)
     host_domain = normalize_dns_name(options["host_domain"].strip()).lstrip("*.")
     if host_domain not in {"", current.host_domain}:
         differing["host_domain"] = host_domain
@@ -102,3 +97,11 @@ def list_commands_to_match(mesh: MeshOptions, options: Mapping[str, Any]) -> lis
             else f"ca install --root {root} --root-key {key}"
         )
     return commands
+
+
+def _find_policy_changes(current: Policy, wanted: Mapping[str, Any]) -> dict[str, Any]:
+    if wanted.get("profile", current.profile) != current.profile:
+        # Setting the profile resets the other fields, so only the overrides need to follow it.
+        defaults = PROFILES[wanted["profile"]]
+        return {f: v for f, v in wanted.items() if v != getattr(defaults, f, None)}
+    return {f: v for f, v in wanted.items() if v != getattr(current, f)}
