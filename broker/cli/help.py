@@ -17,7 +17,7 @@ _RARE_SERVICE_OPTIONS = (
     "--key --dns-common-name --probe-interval --probe-wait --hook-timeout"
 )
 ADVANCED: Mapping[str, str] = {
-    "": "acme hook enrollment peers drill review worker open events audit token bugreport "
+    "": "acme hook enrollment peers drill review worker leave events audit token bugreport "
     "service reload sync ps ledger completion version "
     "--config --node --quiet --color --no-input --operator --print-request --timeout",
     "init": "--open-enrollment --approval --operator-required --root --root-key "
@@ -128,21 +128,37 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
 }
 """Command lines to show in each command's help, without the leading `certmesh`."""
 
+_PEOPLE_ADVICE = (
+    "use certmesh access list to see who has access, or certmesh login revoke to end it; "
+    "see also certmesh login list and certmesh dashboard list"
+)
 GUESSED_COMMANDS: Mapping[str, str] = {
+    "help": "use certmesh --help, or add --help to any command",
+    "person": _PEOPLE_ADVICE,
+    "people": _PEOPLE_ADVICE,
+    "user": _PEOPLE_ADVICE,
+    "restore": "use certmesh backup restore",
     "start": "use certmesh up",
     "stop": "use certmesh down",
     "issue": "use certmesh cert add for a local service, or certmesh device make for a device",
     "sign": "use certmesh device sign",
     "renew": "use certmesh cert renew",
-    "revoke": "use certmesh cert revoke, host revoke or device revoke",
+    "revoke": "use certmesh login revoke for a person, certmesh device revoke for a device, "
+    "certmesh host revoke for a host, or certmesh cert revoke for a service",
     "cert issue": "use certmesh cert add for a local service, or certmesh device make for a device",
     "cert sign": "use certmesh device sign",
     "config get": "use certmesh config show",
+    "device add": "use certmesh device make to generate its key, certmesh device sign for its "
+    "own request, or certmesh device invite for an ACME client",
     "device renew": "run certmesh device make or device sign again with the same DEVICE, which "
     "keeps its names; ACME clients and services renew automatically",
     "device remove": "use certmesh device revoke",
     "host remove": "use certmesh host revoke, or run certmesh leave on that host",
     "host add": "use certmesh invite create",
+    "service add": "use certmesh cert add",
+    "service list": "use certmesh cert list",
+    "service show": "use certmesh cert show",
+    "service remove": "use certmesh cert remove",
     "standby add": "use certmesh standby nominate",
 }
 """Advice for commands that people try but that do not exist."""

@@ -26,11 +26,11 @@ _COMMANDS_BY_TASK = {
     "Services, devices and people": {
         "cert": (
             "certificates.cert:cert",
-            "Manage the certificates of this host and its services.",
+            "Give services certificates, and keep them deployed.",
         ),
         "device": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
         "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
-        "login": ("certificates.login:login", "Let people sign in for short-lived certificates."),
+        "login": ("certificates.login:login", "Let people sign in, or end a person's access."),
         "approval": (
             "members.approval:approval",
             "Approve or deny requests of hosts, services and devices.",

@@ -4,6 +4,7 @@ import re
 import shlex
 
 import click
+import pytest
 
 from broker.cli.help import ADVANCED, EXAMPLES, GUESSED_COMMANDS
 from broker.cli.options import TOLERATE_INVALID_SETTINGS
@@ -48,7 +49,7 @@ def test_first_help_is_short_and_says_how_to_list_every_command(certmesh: Certme
         return set(re.findall(r"(?m)^  ([a-z]+)  ", text))
 
     shown = certmesh("--help").out
-    assert {"init", "cert", "status"} <= list_commands(shown)
+    assert {"init", "cert", "status", "open"} <= list_commands(shown)
     assert len(list_commands(shown)) <= 25
     (option,) = re.findall(r"run: certmesh (\S+)", shown)
     assert list_commands(certmesh(option).out) == set(COMMANDS)
@@ -100,3 +101,19 @@ def test_examples_fit_a_terminal_and_can_be_pasted(certmesh: Certmesh) -> None:
         assert max(map(len, shown.splitlines())) <= 80, shown
         pasted = [shlex.split(line)[1:] for line in shown.replace("\\\n", "").splitlines()]
         assert pasted == list(map(shlex.split, examples))
+
+
+@pytest.mark.parametrize(
+    ("guess", "command"),
+    [
+        ("device add tv", "device make"),
+        ("guest add tv", "device make"),
+        ("service add web", "cert add"),
+        ("service list", "cert list"),
+        ("person list", "access list"),
+        ("revoke anna", "login revoke"),
+        ("help", "--help, or"),
+    ],
+)
+def test_wrong_guess_leads_to_the_command(certmesh: Certmesh, guess: str, command: str) -> None:
+    assert f"use certmesh {command}" in certmesh(*guess.split()).err

@@ -50,7 +50,7 @@ EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
     cls=CommandGroup, commands=(add, edit, list_, remove, dns, admin.grant, revoke, inspect_file)
 )
 def cert() -> None:
-    """Manage the certificates of this host and its services."""
+    """Give services certificates, and keep them deployed."""
 
 
 @cert.command()

@@ -50,7 +50,7 @@ class LoginEnabled(Body, frozen=True):
 
 @click.group(cls=CommandGroup, commands=(login_revoke.revoke,))
 def login() -> None:
-    """Let people sign in for short-lived certificates."""
+    """Let people sign in, or end a person's access."""
 
 
 @login.command()
