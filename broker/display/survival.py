@@ -1,5 +1,6 @@
 """Say in plain words whether the CA would survive the failure of its primary. No I/O."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from broker.display import backup_copies, standby_text
@@ -23,6 +24,7 @@ class Survival(NamedTuple):
     text: str
     tone: Tone
     hint: str = ""
+    is_known: bool = True
 
 
 def describe(view: StatusView) -> Survival:
@@ -32,27 +34,45 @@ def describe(view: StatusView) -> Survival:
         state = "is not in a mesh" if node.mesh is None else "is not accepted by its mesh"
         return Survival(f"This host {state}, so no CA renews its certificates.", "warn")
     primary = node.mesh.primary.host if node.mesh.primary else "the primary"
-    if node.phase == "suspecting" or any(
+    if _is_primary_down(view):
+        return Survival(f"The CA on {primary} does not answer this host.", "bad")
+    if standbys := standby_text.list_standbys(view.standbys):
+        return _describe_succession(view, primary, standbys)
+    return _describe_without_standby_states(view, primary)
+
+
+def _is_primary_down(view: StatusView) -> bool:
+    return view.node.phase == "suspecting" or any(
         problem.code in _PRIMARY_DOWN and not problem.node
         for problem in list_reported_problems(view)
-    ):
-        return Survival(f"The CA on {primary} does not answer this host.", "bad")
+    )
+
+
+def _describe_without_standby_states(view: StatusView, primary: str) -> Survival:
+    """Answer for a mesh that has no standby, or on a host that knows only their names."""
+    node = view.node
     there = "" if primary == node.host else f", on {primary}"
-    standbys = standby_text.list_standbys(view.standbys)
     others = [holder.host for holder in node.key_holders if holder.host != primary]
     would_stop = f"The CA would not survive a failure of {primary}"
-    if not standbys and not others and node.role != "standby":
+    if not others and node.role != "standby":
         is_alone = node.role == "primary" and view.member_count <= 1
         hint = "" if is_alone else f"certmesh standby nominate HOST{there}"
         if backup_copies.has_usable(view.backup_copies):
             would_stop = f"If {primary} failed, the CA would be down until you restore it"
         return Survival(f"{would_stop}: it has no standby.", "plain", hint)
-    if not standbys:
-        text = (
-            f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
-            f"cannot tell whether it would survive a failure of {primary}."
-        )
-        return Survival(text, "plain", f"certmesh status, on {primary}" if there else "")
+    text = (
+        f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
+        f"cannot tell whether it would survive a failure of {primary}."
+    )
+    return Survival(
+        text, "plain", f"certmesh status, on {primary}" if there else "", is_known=False
+    )
+
+
+def _describe_succession(
+    view: StatusView, primary: str, standbys: Sequence[StandbyListEntry]
+) -> Survival:
+    would_stop = f"The CA would not survive a failure of {primary}"
     if view.takeover is None or (succession := view.takeover.succession) is None:
         states = abbreviate_list(map(_describe_state, standbys))
         return Survival(f"This node gives no forecast of a takeover; {states}.", "plain")

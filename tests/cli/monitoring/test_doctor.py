@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from broker.cli.doctor.finding import Finding
 from broker.clock import wall_clock_s
 from broker.pki.crl import sign_crl
 from broker.runtime.exit_codes import Exit
@@ -78,7 +79,7 @@ skip  standby           requires a running node
 def test_doctor_prints_full_report_for_stopped_node(
     stopped_node_paths: Paths, certmesh: Certmesh
 ) -> None:
-    result = certmesh("doctor", *SKIP_HOST_CHECKS)
+    result = certmesh("doctor", "-v", *SKIP_HOST_CHECKS)
     out = result.out.replace(str(stopped_node_paths.home), "HOME").replace(
         f" owned by {stopped_node_paths.home.owner()};", " owned by OWNER;"
     )
@@ -86,6 +87,28 @@ def test_doctor_prints_full_report_for_stopped_node(
     out = out.replace("3649 d", "3650 d")  # a second may have passed since the CA was created
     out = re.sub(r"until \S+", "until DAY", out)
     assert (out, result.err, result.status) == (EXPECTED_OUTPUT, "", Exit.ATTENTION)
+
+
+@pytest.mark.usefixtures("stopped_node_paths")
+def test_doctor_lists_only_problems_and_advice(certmesh: Certmesh) -> None:
+    result = certmesh("doctor", *SKIP_HOST_CHECKS)
+    shown = re.findall(r"(?m)^(ok|skip|warn|fail) +(\w+)", result.out)
+    assert shown == [("fail", "processes"), ("skip", "trust")]
+    assert "7 checks passed, 5 skipped" in result.out
+    assert result.status == Exit.ATTENTION
+
+
+@pytest.mark.usefixtures("stopped_node_paths")
+def test_doctor_always_says_whether_sites_refuse_revoked_certificates(
+    certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    findings = [
+        Finding("revocation", "ok", "wiki enforces the newest CRL"),
+        Finding("revocation", "skip", "photos accepts revoked certificates"),
+    ]
+    monkeypatch.setattr("broker.cli.commands.monitoring.doctor.run_checks", lambda *_: findings)
+    shown = certmesh("doctor").out
+    assert all(finding.detail in shown for finding in findings)
 
 
 def test_doctor_fix_restricts_world_readable_key(

@@ -180,3 +180,15 @@ def test_headline_names_no_primary_that_the_election_lacks(
     )
     console.answer("GET", "/v1/status?*", view)
     assert "atlas" not in certmesh("status").out.splitlines()[0]
+
+
+def test_member_mentions_a_standby_only_if_verbose_or_if_there_is_none(
+    console: FakeConsole, certmesh: Certmesh
+) -> None:
+    desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
+    console.answer("GET", "/v1/status?*", status(node=desk, standbys=()))
+    assert "has a standby" not in certmesh("status").out
+    assert "has a standby" in certmesh("status", "-v").out
+    desk = node(host="desk", role="member", key_holders=(endpoint(),))
+    console.answer("GET", "/v1/status?*", status(node=desk, standbys=()))
+    assert "has no standby" in certmesh("status").out

@@ -175,7 +175,7 @@ def test_up_and_down_commands_wait_for_completion_and_are_idempotent(
     started = certmesh("--json", "up")
     assert started.status == Exit.OK, started.err
     assert (started.body["started"], started.body["programs"]) == (True, 2)
-    assert "waiting for" in started.err
+    assert "waiting for" not in started.err
     process = Supervisor(node_with_stub_programs).find_process()
     assert process is not None
     assert certmesh("--json", "up").body["started"] is False

@@ -82,7 +82,7 @@ def list_leftover_temp_files(paths: Paths) -> list[Path]:
 def test_drill_passes_with_ready_standby(
     console_with_ready_standby: FakeConsole, drill_mesh: FailoverDrillTestMesh, certmesh: Certmesh
 ) -> None:
-    result = certmesh("drill", "primary-loss")
+    result = certmesh("drill", "primary-loss", "-v")
     out = re.sub(r"\d{4}-\d\d-\d\dT[\d:]+Z", "DAY", result.out)
     out = re.sub(r"\d+ (KiB|rows)|\d+ d\b", lambda found: f"N {found[0].split()[1]}", out)
     assert out == EXPECTED_OUTPUT
@@ -160,7 +160,8 @@ def test_drill_fails_when_only_standby_is_locked(
     result = certmesh("drill", "primary-loss")
     assert result.status == Exit.FAILED
     lines = result.out.splitlines()
-    failed = lines.index("fail  succession      no standby is ready to take over")
+    assert not any(line.startswith("ok") for line in lines)
+    failed = lines.index("fail  succession     no standby is ready to take over")
     assert "on the primary: certmesh standby nominate" in lines[failed + 1]
     assert lines[-1] == (
         "this mesh would not survive the loss of its primary: 1 failure, 1 warning"
@@ -172,7 +173,7 @@ def test_drill_fails_when_only_standby_is_locked(
 def test_drill_on_stopped_node_fails_but_still_checks_copied_files(
     drill_mesh: FailoverDrillTestMesh, certmesh: Certmesh
 ) -> None:
-    result = certmesh("drill", "primary-loss")
+    result = certmesh("drill", "primary-loss", "-v")
     assert result.status == Exit.FAILED
     assert "ok    certificate" in result.out
     assert re.search("^fail  succession +the node in .* is not running", result.out, re.MULTILINE)

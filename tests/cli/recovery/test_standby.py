@@ -261,8 +261,12 @@ def test_nominate_mentions_acme_only_if_this_node_serves_it(
 
 
 @pytest.mark.long
-def test_nominate_wait_reports_each_state_change_on_stderr(
-    console: FakeConsole, certmesh: Certmesh
+@pytest.mark.parametrize(
+    ("options", "notes"),
+    [([], []), (["-v"], ["nas  nominated", "nas  lagging: row 1 of 401", "nas  ready"])],
+)
+def test_nominate_wait_reports_normal_progress_only_if_verbose(
+    console: FakeConsole, certmesh: Certmesh, options: list[str], notes: list[str]
 ) -> None:
     console.answer("POST", "/v1/standbys/nas", Ack())
     nominated = standby("nas", "nominated", role="member", lag=None)
@@ -275,9 +279,9 @@ def test_nominate_wait_reports_each_state_change_on_stderr(
         sample_standby_list(sample_primary_entry(), lagging),
         sample_standby_list(sample_primary_entry(), standby("nas")),
     )
-    result = certmesh("standby", "nominate", "nas", "--wait", "20s")
+    result = certmesh("standby", "nominate", "nas", "--wait", "20s", *options)
     assert result.status == Exit.OK
-    assert result.err.splitlines() == ["nas  nominated", "nas  lagging: row 1 of 401", "nas  ready"]
+    assert result.err.splitlines() == notes
     assert result.out.startswith("nas is ready after ")
 
 

@@ -70,7 +70,7 @@ def test_empty_volume_waits_and_starts_after_init_without_logging_secrets(lab, t
     assert "broker.started" in log
     assert not any(secret in log for secret in (created["passphrase"], created["recovery"], invite))
     assert run("podman", "healthcheck", "run", atlas.name).returncode == 0
-    assert "timedatectl" not in atlas.try_certmesh("doctor").stdout
+    assert "timedatectl" not in atlas.try_certmesh("doctor", "-v").stdout
     atlas.try_certmesh("down")  # ends with the container, whose PID 1 it stops
     assert atlas.wait() == 0
 

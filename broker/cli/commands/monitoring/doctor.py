@@ -3,6 +3,7 @@
 import click
 
 from broker.cli.context import CLIContext
+from broker.cli.doctor import health, revocation
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import (
     Finding,
@@ -15,6 +16,7 @@ from broker.cli.doctor.runner import CHECKS, run_checks
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal import check_output
+from broker.display.formatting import format_count
 from broker.errors import MeshError, NoMeshError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.files import ensure_private_directory
@@ -38,8 +40,9 @@ NAME_COLUMN_WIDTH = 16
 def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
     """Diagnose problems with this host and suggest fixes.
 
-    Works while the node is stopped. Exit status: 0 no problems, 3 warnings or failures, 6 no node
-    found.
+    Works while the node is stopped. With -v, it also lists the checks that passed or were skipped.
+
+    Exit status: 0 no problems, 3 warnings or failures, 6 no node found.
     """
     if not ctx.home.is_dir() or not any(ctx.home.iterdir()):
         raise NoMeshError(
@@ -55,9 +58,17 @@ def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
     findings = []
     for finding in run_checks(doctor_ctx, skipped):
         findings.append(finding)
-        if not ctx.json:
+        if not ctx.json and (ctx.verbose or _is_worth_showing(finding)):
             check_output.print_check_result(ctx.screen, finding, NAME_COLUMN_WIDTH)
     return _print_summary(ctx, findings, fixed)
+
+
+def _is_worth_showing(finding: Finding) -> bool:
+    if finding.name == revocation.NAME:
+        return True  # silence must not suggest that a site refuses revoked certificates
+    if finding.state == "skip":
+        return bool(finding.hint) or finding.name == health.NAME
+    return finding.state != "ok"
 
 
 def _apply_fixes(doctor_ctx: DoctorContext, skipped: tuple[str, ...]) -> list[str]:
@@ -94,6 +105,12 @@ def _print_summary(ctx: CLIContext, results: list[Finding], fixed: list[str]) ->
         counts = {"failures": failures, "warnings": warnings}
         ctx.screen.print_json("doctor", counts | {"mended": fixed, "findings": entries})
     else:
+        if not ctx.verbose:
+            states = [finding.state for finding in results]
+            ctx.screen.line(
+                f"{format_count(states.count('ok'), 'check')} passed, "
+                f"{states.count('skip')} skipped; add -v to list them"
+            )
         ctx.screen.line(
             check_output.format_problem_counts(failures, warnings)
             if failures or warnings

@@ -46,7 +46,7 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
         screen.line()
     _print_problems(ctx, view, problems)
     screen.line()
-    _print_survival(screen, view)
+    _print_survival(ctx, view)
 
 
 def _print_row(screen: Screen, label: str, text: str) -> None:
@@ -196,11 +196,14 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
         _print_row(screen, "note", view.root_key_note)
 
 
-def _print_survival(screen: Screen, view: StatusView) -> None:
+def _print_survival(ctx: CLIContext, view: StatusView) -> None:
+    screen = ctx.screen
     outlook, until = survival.describe(view), view.survives_until
-    screen.print_wrapped("", outlook.text)
-    if outlook.hint:
-        screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.hint)
+    # A member never learns the state of the standbys, so that is no news there.
+    if outlook.is_known or view.node.role != "member" or ctx.verbose:
+        screen.print_wrapped("", outlook.text)
+        if outlook.hint:
+            screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.hint)
     if copies := backup_copies.describe(view.backup_copies, view.now):
         screen.print_wrapped("", copies)
     if until is not None and until > view.now and not view.node.put_out:

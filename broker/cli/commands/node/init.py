@@ -165,13 +165,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
             ctx, options["name"] or "", node.requested_settings()
         )
     ) is not None:
-        require_existing_ca_matches(ctx.paths.authority, ca_options)
-        _require_existing_policy_matches(ctx, options)
-        if options["kit"]:
-            ctx.screen.warn(
-                ProblemCode.INIT_KIT_NOT_WRITTEN,
-                "no recovery kit was written: its secret exists only during the first init",
-            )
+        _check_repeated_init(ctx, options, ca_options)
         _report_mesh_already_exists(ctx, membership)
         return Exit.OK
     check_not_enrolled(ctx.home)
@@ -182,9 +176,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     csr_path = check_csr_file_can_be_created(options["request"])
     external_root = _load_external_root(ctx, options)
     name = options["name"] or ask_text(ctx, "Mesh name", DEFAULT_MESH_NAME)
-    profile = profiles.apply_profile_overrides(
-        profiles.get_profile(options["profile"] or _prompt_for_profile(ctx)), options
-    )
+    profile = _choose_profile(ctx, options)
     source = options["passphrase_file"]
     ca_passphrase = (
         read_secret_from_file_or_stdin(source, "New passphrase", is_new=True)
@@ -199,11 +191,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     try:
         # Someone who passes the name and the profile expects no questions.
         if not (options["name"] and options["profile"]) and not ca_options.host_domain:
-            domains = ca_options.domains or prompt_for_domains(ctx, home.settings.policy.names)
-            host_domain = prompt_for_host_domain(ctx, domains)
-            ca_options = msgspec.structs.replace(
-                ca_options, domains=domains, host_domain=host_domain
-            )
+            ca_options = _prompt_for_names(ctx, home, ca_options)
         created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
         sign = (
             write_cross_sign_csr(home.paths, csr_path, ca_passphrase, options["root"])
@@ -219,10 +207,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     elif kit is not None:
         status = Exit.ATTENTION
     warn_about_bridge_network(ctx)
-    if options["qr"] and created.totp_uri:
-        ctx.screen.print_note("TOTP key, to scan with an authenticator app:")
-        draw_qr(created.totp_uri, sys.stderr)
-        sys.stderr.flush()
+    if options["qr"]:
+        _print_totp_qr(ctx, created)
     _print_new_mesh(
         ctx,
         created,
@@ -234,6 +220,16 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     if kit is not None and status == Exit.OK:
         ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
     return status
+
+
+def _check_repeated_init(ctx: CLIContext, options: dict[str, Any], ca_options: CAOptions) -> None:
+    require_existing_ca_matches(ctx.paths.authority, ca_options)
+    _require_existing_policy_matches(ctx, options)
+    if options["kit"]:
+        ctx.screen.warn(
+            ProblemCode.INIT_KIT_NOT_WRITTEN,
+            "no recovery kit was written: its secret exists only during the first init",
+        )
 
 
 def _require_existing_policy_matches(ctx: CLIContext, options: dict[str, Any]) -> None:
@@ -304,6 +300,18 @@ def _try_write_recovery_kit(ctx: CLIContext, kit: Path, created: CreateMeshResul
         )
         return False
     return True
+
+
+def _prompt_for_names(ctx: CLIContext, home: NodeHome, ca_options: CAOptions) -> CAOptions:
+    domains = ca_options.domains or prompt_for_domains(ctx, home.settings.policy.names)
+    host_domain = prompt_for_host_domain(ctx, domains)
+    return msgspec.structs.replace(ca_options, domains=domains, host_domain=host_domain)
+
+
+def _choose_profile(ctx: CLIContext, options: dict[str, Any]) -> ProfileDefaults:
+    return profiles.apply_profile_overrides(
+        profiles.get_profile(options["profile"] or _prompt_for_profile(ctx)), options
+    )
 
 
 def _prompt_for_profile(ctx: CLIContext) -> str:
@@ -386,8 +394,9 @@ def _print_new_mesh(
     rows = [
         ("CA", f"sha256 {group_digits(created.pin)}"),
         ("profile", f"{profile.name}: {profiles.describe_profile(profile)}"),
-        ("settings", str(ctx.settings_file)),
     ]
+    if ctx.verbose:
+        rows.append(("settings", str(ctx.settings_file)))
     rows += _build_permitted_name_rows(ctx, created, is_root_constrained=is_root_constrained)
     screen.print_label_value_pairs(rows)
     screen.line()
@@ -407,6 +416,13 @@ def _print_new_mesh(
         )
         screen.line(f"  {line}{remark}")
     _print_secrets(ctx, created, words)
+
+
+def _print_totp_qr(ctx: CLIContext, created: CreateMeshResult) -> None:
+    if created.totp_uri:
+        ctx.screen.print_note("TOTP key, to scan with an authenticator app:")
+        draw_qr(created.totp_uri, sys.stderr)
+        sys.stderr.flush()
 
 
 def _print_secrets(ctx: CLIContext, created: CreateMeshResult, ca_passphrase: str) -> None:
@@ -429,19 +445,21 @@ def _print_secrets(ctx: CLIContext, created: CreateMeshResult, ca_passphrase: st
 def _build_permitted_name_rows(
     ctx: CLIContext, created: CreateMeshResult, *, is_root_constrained: bool
 ) -> list[tuple[str, str]]:
-    remark = (
-        "the root has the same limits: permitting more requires a new root on every device"
-        if is_root_constrained
-        else f"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"
-    )
+    rows = []
     names = ", ".join(f"HOST.{one}" for one in (created.host_domain, created.domain) if one)
-    command = ctx.format_command("ca policy set host_domain=DOMAIN")
-    return [
-        ("host names", names if created.host_domain else f"{names}; to add a domain: {command}"),
-        ("may sign", ", ".join(created.permitted_names)),
-        ("", ", ".join(created.permitted_networks) or "no IP addresses"),
-        ("", remark),
-    ]
+    if created.host_domain:
+        rows.append(("host names", names))
+    elif ctx.verbose:
+        command = ctx.format_command("ca policy set host_domain=DOMAIN")
+        rows.append(("host names", f"{names}; to add a domain: {command}"))
+    rows.append(("may sign", ", ".join(created.permitted_names)))
+    rows.append(("", ", ".join(created.permitted_networks) or "no IP addresses"))
+    if is_root_constrained:
+        remark = "the root has the same limits: permitting more requires a new root on every device"
+        rows.append(("", remark))
+    elif ctx.verbose:
+        rows.append(("", f"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"))
+    return rows
 
 
 def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, str]]:

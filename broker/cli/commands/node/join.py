@@ -496,10 +496,8 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
     elif kind == "joined" and "serial" not in outcome:
         ctx.screen.line(f"{outcome.get('host')} {ALREADY_MEMBER} {outcome.get('mesh')}")
     elif kind == "joined":
-        ctx.screen.line(
-            f"joined {outcome.get('mesh')} as {outcome.get('host')}"
-            f"  certificate {str(outcome.get('serial', ''))[:16]}"
-        )
+        serial = f"  certificate {str(outcome['serial'])[:16]}" if ctx.verbose else ""
+        ctx.screen.line(f"joined {outcome.get('mesh')} as {outcome.get('host')}{serial}")
         _print_note_if_hostname_differs(ctx, str(outcome.get("host")))
         if outcome.get("warning"):
             ctx.screen.print_note(str(outcome["warning"]))

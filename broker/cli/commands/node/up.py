@@ -3,6 +3,7 @@
 import os
 import select
 from collections.abc import Sequence
+from contextlib import nullcontext
 from typing import NoReturn
 
 import click
@@ -30,6 +31,7 @@ from broker.cli.service import control
 from broker.cli.service.unit import SystemdUnit
 from broker.cli.ssh import guard
 from broker.cli.terminal.exit_status import NotReadyError
+from broker.cli.terminal.progress import show_progress
 from broker.clock import boottime_ms
 from broker.display.duration import format_duration
 from broker.errors import ConflictError, DeadlineError, InternalError, MeshError
@@ -181,7 +183,12 @@ def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> bo
 
 
 def _wait_for_readiness(ctx: CLIContext, supervisor: Supervisor) -> NodeReadiness:
-    """Poll until the node is ready, printing what it is waiting for whenever that changes."""
+    """Wait behind a spinner, or with -v print what is missing whenever that changes."""
+    with nullcontext() if ctx.verbose else show_progress("starting the node"):
+        return _poll_until_ready(ctx, supervisor)
+
+
+def _poll_until_ready(ctx: CLIContext, supervisor: Supervisor) -> NodeReadiness:
     deadline = boottime_ms() + ctx.get_timeout_ms_or_default(START_TIMEOUT_MS)
     api, last_missing = ctx.create_api_client(), ""
     sleeper, unit = select.poll(), control.find_installed_systemd_unit(ctx.home)
@@ -191,7 +198,7 @@ def _wait_for_readiness(ctx: CLIContext, supervisor: Supervisor) -> NodeReadines
             return readiness
         if unit is not None and not readiness.programs and supervisor.find_process() is None:
             control.raise_if_unit_failed(unit)
-        if readiness.waiting_for != last_missing:
+        if ctx.verbose and readiness.waiting_for != last_missing:
             last_missing = readiness.waiting_for
             ctx.screen.print_note(f"waiting for {last_missing}")
         if boottime_ms() > deadline:

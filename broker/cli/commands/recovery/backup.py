@@ -84,10 +84,13 @@ def create(ctx: CLIContext, *, output: str) -> None:
         return
     entry = view.backup
     ctx.screen.line(f"{entry.path}")
-    ctx.screen.line(
-        f"journal entry {entry.sequence}, term {entry.term}, {entry.size_bytes} bytes, sha256 "
-        f"{entry.digest[:DIGEST_PREFIX_LENGTH]}, verified"
-    )
+    if ctx.verbose:
+        ctx.screen.line(
+            f"journal entry {entry.sequence}, term {entry.term}, {entry.size_bytes} bytes, "
+            f"sha256 {entry.digest[:DIGEST_PREFIX_LENGTH]}, verified"
+        )
+    else:
+        ctx.screen.line("backup written and verified")
     for name in view.removed:
         ctx.screen.print_note(f"deleted old backup {name}")
 
@@ -320,16 +323,16 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         return
     screen = ctx.screen
     origin = f"{info.mesh_name}, created on {info.host} at {format_rfc3339(info.created_at)}"
-    screen.print_label_value_pairs(
-        [
-            ("backup of", origin),
-            ("sha256", group_digits(info.pin)),
-            ("journal", f"entry {info.sequence}, term {info.term}"),
-            ("signed", "yes, by the CA in the backup" if info.signed else "no: the CA was locked"),
-            ("recovery kit", info.kit_id),
-            ("content", _describe_backup_contents(info)),
-        ]
-    )
+    rows = [
+        ("backup of", origin),
+        ("sha256", group_digits(info.pin)),
+        ("signed", "yes, by the CA in the backup" if info.signed else "no: the CA was locked"),
+    ]
+    if info.verify_only or ctx.verbose:
+        rows += [("recovery kit", info.kit_id), ("content", _describe_backup_contents(info))]
+    if ctx.verbose:
+        rows.append(("journal", f"entry {info.sequence}, term {info.term}"))
+    screen.print_label_value_pairs(rows)
     if info.verify_only:
         return
     screen.line()

@@ -41,7 +41,10 @@ from broker.wire.node import GetNode, StatusView
 
 @click.group(cls=CommandGroup)
 def drill() -> None:
-    """Test failure recovery on a copy of the node's data."""
+    """Test failure recovery on a copy of the node's data.
+
+    With -v, a drill also lists the steps that passed.
+    """
 
 
 @drill.command("primary-loss")
@@ -300,8 +303,9 @@ def record_drill_result(ctx: CLIContext, drill: Drill, status: Exit, summary: st
 
 
 def print_drill_steps(ctx: CLIContext, steps: Sequence[DrillCheckResult], summary: str) -> None:
-    """Print each step, followed by the summary."""
-    width = max(len(step.name) for step in steps)
-    for step in steps:
+    """Print the steps that did not pass, or all with -v, followed by the summary."""
+    shown = [step for step in steps if ctx.verbose or step.state != "ok"]
+    width = max((len(step.name) for step in shown), default=0)
+    for step in shown:
         check_output.print_check_result(ctx.screen, step, width)
     ctx.screen.line(summary)

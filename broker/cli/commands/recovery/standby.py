@@ -171,7 +171,7 @@ def _note_what_standby_needs(ctx: CLIContext, host: str) -> None:
 
 
 class _StandbyNominationWatcher:
-    """Polls the state of a nominated standby and prints each change."""
+    """Polls the state of a nominated standby and prints obstacles, or with -v each change."""
 
     def __init__(self, ctx: CLIContext, api: APIClient, host: str) -> None:
         self._ctx, self._api, self._host = ctx, api, host
@@ -194,7 +194,8 @@ class _StandbyNominationWatcher:
                 )
             return None
         reason = standby_text.format_standby_state(entry)
-        if reason != self.reason:
+        needs_operator = bool(entry.hint) or entry.state in {"away", "locked", "unreachable"}
+        if reason != self.reason and (needs_operator or self._ctx.verbose):
             self._ctx.screen.print_note(f"{self._host}  {reason}")
         self.state, self.reason, self.hint = entry.state, reason, entry.hint
         return entry if entry.state == "ready" else None

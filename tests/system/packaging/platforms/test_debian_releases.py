@@ -50,7 +50,7 @@ def test_site_and_login_work_with_the_bundled_python(host):
     versions = run_json(host, "certmesh", "version")
     assert versions["python"].startswith("3.13.")
     assert versions["bundled"].startswith("revision 1")
-    assert "memory sharing is active" in host.run("certmesh", "doctor").stdout
+    assert "memory sharing is active" in host.run("certmesh", "doctor", "-v").stdout
     assert host.check_output("dpkg", "--verify", "certmesh") == ""
 
 
