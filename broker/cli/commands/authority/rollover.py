@@ -236,7 +236,7 @@ def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
     if view.started_at is not None:
         rows.append(("started", format_date(view.started_at)))
     progress = "trust the new root" if view.phase == "trusting" else "have switched to the new CA"
-    rows.append(("members", f"{view.trusting} of {view.members} {progress}"))
+    rows.append(("hosts", f"{view.trusting} of {view.members} {progress}"))
     for label, hosts in (
         ("waiting for", view.lacking),
         ("offline", view.away),
