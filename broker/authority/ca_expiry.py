@@ -8,6 +8,7 @@ from broker.display import thresholds
 from broker.pki.chain import parse_der_certificate
 from broker.pki.cross_sign import find_earliest_not_after
 from broker.units import UnixSeconds
+from broker.wire.problems import Action
 
 
 class CAExpiryWarning(msgspec.Struct, frozen=True):
@@ -18,7 +19,11 @@ class CAExpiryWarning(msgspec.Struct, frozen=True):
 
     not_after: UnixSeconds
     step: int
-    command: str
+    action: Action
+
+    @property
+    def command(self) -> str:
+        return self.action.text
 
 
 def build_issuing_ca_warning(authority: AuthorityState, now: UnixSeconds) -> CAExpiryWarning | None:
@@ -38,9 +43,7 @@ def build_issuing_ca_warning(authority: AuthorityState, now: UnixSeconds) -> CAE
         if expires_at - now < min(threshold_s, (expires_at - not_before) // 2)
     )
     return (
-        CAExpiryWarning(UnixSeconds(expires_at), step, suggest_ca_renewal_command(authority))
-        if step
-        else None
+        CAExpiryWarning(UnixSeconds(expires_at), step, advise_renewal(authority)) if step else None
     )
 
 
@@ -61,20 +64,20 @@ def build_cross_signature_warning(
     # If the external root itself is expiring, it cannot sign for longer, so devices must install
     # the mesh's root.
     return CAExpiryWarning(
-        expires_at, step, f"certmesh ca {'export' if is_root_expiring else 'request FILE'}"
+        expires_at, step, Action(f"certmesh ca {'export' if is_root_expiring else 'request FILE'}")
     )
 
 
-def suggest_ca_renewal_command(authority: AuthorityState) -> str:
+def advise_renewal(authority: AuthorityState) -> Action:
     """Return the command that extends or replaces the CA, and where to run it."""
     vault = authority.keys.vault
     if authority.node.rollover() is not None:
-        return "certmesh ca rollover status"
+        return Action("certmesh ca rollover status")
     if vault is None or find_earliest_not_after(vault.issuing) >= find_earliest_not_after(
         vault.root
     ):
-        return "certmesh ca rollover start"
+        return Action("certmesh ca rollover start")
     holder = root_key.find_host(authority)
     if holder == authority.node.host or root_key.get_sharing(authority) == "shared":
-        return "certmesh ca renew"
-    return f"certmesh ca renew, on {holder}" if holder else "certmesh ca rollover start"
+        return Action("certmesh ca renew")
+    return Action("certmesh ca renew", holder) if holder else Action("certmesh ca rollover start")

@@ -22,7 +22,7 @@ from broker.node.logic import revocations
 from broker.node.state import NodeState
 from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
 from broker.wire.facts import AnyFact, SSHLabelRevoked, SSHRevoked
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.revocation_reports import PROOF_BYTES_MAX
 from broker.wire.roster import TrustBundleContents
 
@@ -139,28 +139,31 @@ def iter_limit_warnings(node: NodeState, now: int) -> Iterator[Problem]:
         if name in _RECOVERY_EVENTS:
             recent = node.ledger.count_events_since_last_backup(_RECOVERY_EVENTS[name])
             if recent >= limit * WARNING_FRACTION:
-                yield Problem(
+                yield build_problem(
                     ProblemCode.BUNDLE_NEEDS_BACKUP,
                     f"{capacity}, and up to {recent:,} are newer than the last backup; a restore "
-                    "would lose any that do not fit: certmesh backup create",
+                    "would lose any that do not fit",
+                    Action("certmesh backup create"),
                 )
         elif name not in incomplete:
-            yield Problem(
+            yield build_problem(
                 ProblemCode.BUNDLE_LIST_FILLING,
-                f"{capacity} and lists {count:,}; when it is full, {_ADVICE[name]}",
+                f"{capacity} and lists {count:,}",
+                Action(advice=f"when it is full, {_ADVICE[name]}"),
             )
         else:
             effect = ", which hosts may still accept" if revocations.is_enforced_list(name) else ""
-            yield Problem(
+            yield build_problem(
                 ProblemCode.BUNDLE_LIST_INCOMPLETE,
-                f"{capacity} and omits some{effect}; {_ADVICE[name]}",
+                f"{capacity} and omits some{effect}",
+                Action(advice=_ADVICE[name]),
             )
     if (size := len(node.mesh_view.bundle_bytes)) >= PROOF_BYTES_MAX * WARNING_FRACTION:
-        yield Problem(
+        yield build_problem(
             ProblemCode.BUNDLE_TOO_LARGE,
             f"revocations have grown the trust bundle to {size // 1024} KiB; beyond "
-            f"{PROOF_BYTES_MAX // 1024} KiB, hosts cannot return it after a restore: certmesh "
-            "backup create",
+            f"{PROOF_BYTES_MAX // 1024} KiB, hosts cannot return it after a restore",
+            Action("certmesh backup create"),
         )
 
 

@@ -20,7 +20,7 @@ from broker.node import standby_levels
 from broker.node.state import NodeState
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.facts import GuestCreated, GuestNamesChanged
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 
 class Sharing(NamedTuple):
@@ -128,10 +128,11 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
     for holder in ledger.list_ca_key_holders():
         services = ledger.list_guests_granted_name(holder.endpoint.server_name)
         if services and (old := _find_old_member(node)):
-            yield Problem(
+            yield build_problem(
                 ProblemCode.SERVICE_PASSES_FOR_NODE,
                 f"{old} runs an older release, which would take the service {services[0].service} "
-                f"for the host {holder.host}; upgrade certmesh on {old}",
+                f"for the host {holder.host}",
+                Action(advice=f"upgrade certmesh on {old}"),
                 old,
             )
             return

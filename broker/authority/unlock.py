@@ -47,7 +47,7 @@ from broker.wire.events import CALockStateChanged, WorkAvailable
 from broker.wire.facts import AuthorityLocked, AuthorityUnlocked, AuthorityUnlockFailed
 from broker.wire.ids import Count, Service, Text
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS, SlotKind, UnlockWithTOTP
-from broker.wire.problems import Problem, ProblemCode, list_texts
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem, list_texts
 from broker.wire.recovery_kit import format_kit_id
 
 
@@ -112,9 +112,11 @@ def describe_credential_problem(authority: AuthorityState) -> Problem | None:
     try:
         read_key_slot_secret(authority.paths.ca_unlock_secret_file)
     except errors.MeshError as error:
-        return Problem(
+        return build_problem(
             ProblemCode.CA_CREDENTIAL_UNUSABLE,
-            f"the CA key stays locked after a restart because {error.detail}: {error.hint}",
+            "the CA key stays locked after a restart because its secret is unusable",
+            Action(advice=error.hint),
+            detail=error.detail,
         )
     return None
 

@@ -18,7 +18,7 @@ from broker.wire.fact_levels import get_format_level_for_record
 from broker.wire.facts import BackupCopiesSet
 from broker.wire.hostname import normalize_dns_name
 from broker.wire.ids import Service
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
 
 HOLDERS_SHOWN_MAX = 16
 
@@ -122,23 +122,23 @@ def iter_problems(backups: BackupState, now: UnixSeconds) -> Iterator[HealthProb
     if not node.is_active_primary:
         return
     if failure := backups.copies.failure:
-        text = f"the backup for other hosts could not be written: {failure}"
-        yield _make_problem(node.host, text, f"on {node.host}: certmesh doctor")
+        text = "the backup for other hosts could not be written"
+        yield _make_problem(node.host, text, Action("certmesh doctor", node.host), failure)
     for member in keepers.list_current(backups):
         failure = held_copies.get_report(node, member.member_id).failure
         if failure and not presence.is_offline(node, member, now):
-            text = f"{member.host} could not store its copy of the backup: {failure}"
-            remedy = "fix that, or choose other hosts: certmesh backup copies HOST"
-            yield _make_problem(member.host, text, remedy)
+            text = f"{member.host} could not store its copy of the backup"
+            advice = f"fix the storage of {member.host}, or choose other hosts"
+            action = Action("certmesh backup copies HOST", advice=advice)
+            yield _make_problem(member.host, text, action, failure)
     named = backups.ledger.get_backup_copies_setting().member_ids
     for member in filter(None, map(node.ledger.member, named)):
         has_own_backups = member.state == "active" and member.role != "member"
         if not has_own_backups and (obstacle := keepers.find_obstacle(node, member)):
             text = f"{member.host} gets no more copies of the backup, because it {obstacle}"
-            yield _make_problem(member.host, text, "certmesh backup copies auto")
+            yield _make_problem(member.host, text, Action("certmesh backup copies auto"))
 
 
-def _make_problem(host: str, text: str, remedy: str) -> HealthProblem:
-    return HealthProblem(
-        ProblemCode.BACKUP_COPY_FAILED, text[:TEXT_LENGTH_MAX], subject=host, remedy=remedy
-    )
+def _make_problem(host: str, summary: str, action: Action, detail: str = "") -> HealthProblem:
+    code = ProblemCode.BACKUP_COPY_FAILED
+    return build_problem(code, summary, action, host, detail=detail, remedy=action.text)

@@ -32,7 +32,7 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupCreated
 from broker.wire.hostname import truncate_name_with_hash_suffix
 from broker.wire.ids import Hex, Text
-from broker.wire.problems import HealthProblem, Problem, ProblemCode
+from broker.wire.problems import Action, HealthProblem, Problem, ProblemCode, build_problem
 from broker.wire.recovery_kit import format_kit_id
 
 SUFFIX = ".cmbackup"
@@ -133,14 +133,15 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
             ProblemCode.BACKUP_FAILED, f"backups fail, because {error.detail}", remedy=error.hint
         )
     if last is not None and _backup_contains_inactive_ca(backups, last):
-        failure = f" ({backups.progress.failure})" if backups.progress.failure else ""
-        return Problem(
+        return build_problem(
             ProblemCode.BACKUP_LACKS_ACTIVE_CA,
-            f"no backup of this host contains the active CA{failure}: certmesh backup create",
+            "no backup of this host contains the active CA",
+            Action("certmesh backup create"),
+            detail=backups.progress.failure,
         )
     if every_s and backups.progress.failure:
-        return Problem(
-            ProblemCode.BACKUP_FAILED, f"the last backup failed: {backups.progress.failure}"
+        return build_problem(
+            ProblemCode.BACKUP_FAILED, "the last backup failed", detail=backups.progress.failure
         )
     if last is not None and not every_s and _is_kit_replaced(backups, last.kit_id):
         return Problem(

@@ -1,16 +1,15 @@
 """Present the broker's list of problems, and complete that of a broker of an older release."""
 
-import re
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
 from broker.display import standby_text
 from broker.display.duration import format_duration
-from broker.display.hints import COMMAND_NAMES
-from broker.wire.failover import StandbyListEntry
+from broker.wire.deployments import Deployment
+from broker.wire.failover import StandbyListEntry, get_state_code
 from broker.wire.node import StatusView
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
 
 FormatCommand = Callable[[str], str]
 _LOCAL_COMMANDS: dict[str, str] = {
@@ -20,8 +19,6 @@ _LOCAL_COMMANDS: dict[str, str] = {
     ProblemCode.PRIMARY_SILENT: "standby list",
 }
 """Commands that are meant for this node, and may therefore need `sudo` or `--home`."""
-_LEADS_UP = r"(?:[;:.,] (?:[Oo]n|[Tt]o|[Ii]f|or|for|then) [^;:]*|\b(?:run|with|there))$"
-"""The end of a text that introduces a command, and makes no sense without it."""
 
 
 def collect_health_problems(
@@ -38,25 +35,36 @@ def collect_health_problems(
     return tuple(_adapt_command(problem, format_command) for problem in problems)
 
 
-def split_remedy(problem: HealthProblem) -> tuple[str, str]:
-    """Return what is wrong and what to do. Advice that ends the text is the more specific one."""
-    text, remedy = problem.text, problem.remedy
-    host = problem.subject if problem.code == ProblemCode.MEMBER_UNHEALTHY else problem.node
-    origin = f"on {host}: " if host else ""
-    local = remedy.removeprefix(origin)
-    for ending in (f": {remedy}", f": {local}", f"; {local}"):
-        if remedy and text.endswith(ending) and not re.search(_LEADS_UP, text.removesuffix(ending)):
-            return text.removesuffix(ending), remedy
-    command = re.search(rf"(?:sudo )?certmesh (?:--|(?:{COMMAND_NAMES})\b)", text)
-    if command is None:
-        return text, remedy
-    before = text[: command.start()]
-    cut = before.rfind("; ")
-    if before.endswith(": ") and not re.search(_LEADS_UP, before[:-2]):
-        cut = len(before) - 2
-    if cut < 0 or before.count("(", 0, cut) > before.count(")", 0, cut):
-        return text, "" if local in text else remedy
-    return text[:cut], origin + text[cut + 2 :]
+def summarize(problem: HealthProblem) -> str:
+    """Say what is wrong. The problem of an older node has only a text, which is shown whole."""
+    return problem.summary or problem.text
+
+
+def explain(problem: HealthProblem) -> str:
+    """Say what is wrong, with the underlying error."""
+    return ": ".join(filter(None, (summarize(problem), problem.detail)))
+
+
+def format_remedy(problem: HealthProblem) -> str:
+    """Say what to do and where, or return "" if the text of an older node says so already."""
+    action, origin = problem.action, f"on {problem.node}: " if problem.node else ""
+    if action is None:
+        return "" if problem.remedy.removeprefix(origin) in problem.text else problem.remedy
+    if action.host == problem.node:
+        return origin + replace(action, host="").text
+    return action.text
+
+
+def describe_deployment(code: str, entry: Deployment) -> HealthProblem:
+    return HealthProblem(
+        code,
+        entry.warning,
+        entry.host,
+        remedy=entry.hint,
+        summary=entry.summary or entry.problem,
+        detail=entry.detail if entry.summary else "",
+        action=entry.action,
+    )
 
 
 def describe_unknown_mesh(view: StatusView) -> str:
@@ -73,26 +81,41 @@ def list_role_problems(
     problems = []
     if primary_silent_s:
         text = f"the primary has been offline for {format_duration(primary_silent_s)}"
-        problems.append(HealthProblem(ProblemCode.PRIMARY_SILENT, f"{text}: certmesh standby list"))
-    if text := standby_text.explain_why_primary_refuses_requests(
-        powers, "certmesh standby promote"
-    ):
-        problems.append(HealthProblem(ProblemCode.PRIMARY_RESTRICTED, text))
-    problems += (
-        HealthProblem(
-            ProblemCode.STANDBY_NOT_READY, standby_text.format_unready(holder), holder.host
+        problems.append(
+            build_problem(ProblemCode.PRIMARY_SILENT, text, Action("certmesh standby list"))
         )
-        for holder in standby_text.list_unready_standbys(holders)
-    )
+    if powers not in standby_text.UNRESTRICTED_POWERS:
+        problems.append(_describe_restriction(powers))
+    for holder in standby_text.list_unready_standbys(holders):
+        text = f"standby {holder.host} is {standby_text.format_standby_state(holder)}"
+        action = Action(advice=holder.hint)
+        problems.append(build_problem(ProblemCode.STANDBY_NOT_READY, text, action, holder.host))
     problems += (
-        HealthProblem(ProblemCode.STANDBY_INCOMPLETE, text, holder.host)
+        build_problem(
+            ProblemCode.STANDBY_INCOMPLETE,
+            standby_text.format_gap(holder, gap),
+            Action(advice=gap.hint),
+            holder.host,
+        )
         for holder in holders
-        for text in standby_text.list_gap_warnings(holder)
+        for gap in holder.gaps
     )
     if approvals:
-        text = f"{approvals} waiting for approval: certmesh approval list"
-        problems.append(HealthProblem(ProblemCode.APPROVAL_PENDING, text))
+        text = f"{approvals} waiting for approval"
+        problems.append(
+            build_problem(ProblemCode.APPROVAL_PENDING, text, Action("certmesh approval list"))
+        )
     return problems
+
+
+def _describe_restriction(powers: str) -> HealthProblem:
+    confirm = Action("certmesh standby promote", advice="to confirm it as primary")
+    return HealthProblem(
+        ProblemCode.PRIMARY_RESTRICTED,
+        standby_text.explain_why_primary_refuses_requests(powers, confirm.command),
+        summary=standby_text.explain_why_primary_refuses_requests(powers, ""),
+        action=confirm if get_state_code(powers) == "caretaker" else None,
+    )
 
 
 def _adapt_command(problem: HealthProblem, format_command: FormatCommand) -> HealthProblem:
@@ -101,7 +124,10 @@ def _adapt_command(problem: HealthProblem, format_command: FormatCommand) -> Hea
         return problem
     plain, adapted = f"certmesh {arguments}", format_command(arguments)
     text, remedy = (part.replace(plain, adapted) for part in (problem.text, problem.remedy))
-    return replace(problem, text=text, remedy=remedy)
+    action = problem.action
+    if action is not None:
+        action = replace(action, command=action.command.replace(plain, adapted))
+    return replace(problem, text=text, remedy=remedy, action=action)
 
 
 def _complete_older_list(view: StatusView, tick_ms: int) -> tuple[HealthProblem, ...]:
@@ -110,8 +136,8 @@ def _complete_older_list(view: StatusView, tick_ms: int) -> tuple[HealthProblem,
     silent_s = get_primary_unresponsive_duration_s(view, tick_ms)
     problems = list_role_problems(view.standbys, powers, silent_s, view.approvals_pending)
     if view.node.ca == "locked":
-        text = "the CA is locked and cannot issue certificates: certmesh ca unlock"
-        problems.insert(0, HealthProblem(ProblemCode.CA_LOCKED, text))
+        text = "the CA is locked and cannot issue certificates"
+        problems.insert(0, build_problem(ProblemCode.CA_LOCKED, text, Action("certmesh ca unlock")))
     reported = [p for p in list_reported_problems(view) if p.code != ProblemCode.PRIMARY_RESTRICTED]
     known = {(p.code, p.subject) for p in reported}
     return (*(p for p in problems if (p.code, p.subject) not in known), *reported)

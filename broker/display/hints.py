@@ -3,6 +3,9 @@
 Messages are written with a plain `certmesh ...`, which is also what JSON and logs contain. A
 command for another host says so in its clause: `certmesh doctor, on nas` or `on nas: certmesh
 doctor`. Such a command does not get this host's options. Text in quotes is left alone.
+
+These patterns are frozen. Reword a message that they misread, and give a health problem its command
+and host as fields (`broker.wire.problems.Action`).
 """
 
 import re

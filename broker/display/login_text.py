@@ -8,10 +8,11 @@ from broker.wire.acme import ACMEEndpointsView
 from broker.wire.login import Person, RoleAccess
 
 HOSTS_SHOWN = 6
-PORT_CLOSED = (
-    "nobody can sign in through this host, because sign-in uses the ACME port, which is off; run "
-    "certmesh acme enable, or certmesh login disable"
+PORT_IS_OFF = (
+    "nobody can sign in through this host, because sign-in uses the ACME port, which is off"
 )
+PORT_ADVICE = "run certmesh acme enable, or certmesh login disable"
+PORT_CLOSED = f"{PORT_IS_OFF}; {PORT_ADVICE}"
 
 
 def get_ca_url(endpoints: ACMEEndpointsView) -> str:

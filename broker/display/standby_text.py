@@ -63,18 +63,9 @@ def list_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]
     return [holder for holder in sort_key_holders(holders) if holder.role != "primary"]
 
 
-def format_unready(holder: StandbyListEntry) -> str:
-    """Return the warning, with its hint, about a standby that cannot take over now."""
-    return f"standby {holder.host} is {format_standby_state_with_hint(holder)}"
-
-
 def format_gap(holder: StandbyListEntry, gap: FailoverGap) -> str:
     """Say what would be lost if a standby took over, and why."""
     return f"{gap.title} would be lost if {holder.host} took over: {gap.reason}"
-
-
-def list_gap_warnings(holder: StandbyListEntry) -> list[str]:
-    return [f"{format_gap(holder, gap)}; {gap.hint}" for gap in holder.gaps]
 
 
 def list_unready_standbys(holders: Iterable[StandbyListEntry]) -> list[StandbyListEntry]:
@@ -92,15 +83,6 @@ def describe_cut_off_members(holder: StandbyListEntry) -> str:
     )
 
 
-def format_standby_state_with_hint(holder: StandbyListEntry) -> str:
-    """Format a standby's state, followed by its hint if it has one."""
-    return (
-        f"{format_standby_state(holder)}; {holder.hint}"
-        if holder.hint
-        else format_standby_state(holder)
-    )
-
-
 def format_standby_state(holder: StandbyListEntry) -> str:
     """Format a standby's state and reason without repeating the state: `lagging: row 1`."""
     if holder.reason.startswith(f"{holder.state} "):
@@ -113,7 +95,7 @@ def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> s
     """Describe why the primary refuses some or all requests; empty if it refuses none.
 
     `powers` is the result of `Election.restriction`. In caretaker mode, the text suggests
-    `confirm_command`.
+    `confirm_command`, if there is one.
     """
     if powers in UNRESTRICTED_POWERS:
         return ""
@@ -122,7 +104,7 @@ def explain_why_primary_refuses_requests(powers: str, confirm_command: str) -> s
     message = f"{powers}; enrollment, policy changes and role changes are refused"
     return (
         (f"{message}; to confirm it as primary, run {confirm_command}")
-        if get_state_code(powers) == "caretaker"
+        if confirm_command and get_state_code(powers) == "caretaker"
         else message
     )
 

@@ -31,7 +31,7 @@ from broker.units import DAY_S, UnixSeconds
 from broker.wire import facts
 from broker.wire.enrollment import CreateInvite, JoinMeshRequest
 from broker.wire.invite import USES_MAX, is_for_host
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 IN_FORCE_MAX = 100
 """Limit on the invites that are neither revoked nor expired. Every status examines them."""
@@ -184,8 +184,10 @@ def iter_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[Problem]:
             code, state = ProblemCode.INVITE_EXPIRING, f"expires in {format_duration_floor(left_s)}"
         else:
             continue
-        text = (
-            f"the invite for {invite.pattern} {state}; replace it in any template that needs it, "
-            f"and revoke it: certmesh invite revoke {short_id(invite.invite_id)}"
+        action = Action(
+            f"certmesh invite revoke {short_id(invite.invite_id)}",
+            advice="replace it in any template that needs it, and revoke it",
         )
-        yield Problem(code, text, invite.pattern)
+        yield build_problem(
+            code, f"the invite for {invite.pattern} {state}", action, invite.pattern
+        )

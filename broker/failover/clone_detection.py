@@ -10,7 +10,7 @@ from broker.failover.state import FailoverState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.signed_statements import KeyHolderRoleReport
 
 
@@ -42,10 +42,12 @@ def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> 
     """Yield a warning with recovery steps for each cloned key holder."""
     for host, addresses in find_cloned_key_holders(failover, now_ms).items():
         where = f" ({' and '.join(addresses)})" if len(addresses) > 1 else ""
-        yield Problem(
+        yield build_problem(
             ProblemCode.STANDBY_CLONED,
-            f"two machines run as {host}{where}, one from a copy of the other's disk. Stop the "
-            "copy with certmesh down. If the copy is not yours, the CA key is compromised: "
-            f"certmesh host revoke {host}, then certmesh ca rollover start",
+            f"two machines run as {host}{where}, one from a copy of the other's disk",
+            Action(
+                advice="stop the copy with certmesh down. If the copy is not yours, the CA key is "
+                f"compromised: certmesh host revoke {host}, then certmesh ca rollover start"
+            ),
             host,
         )

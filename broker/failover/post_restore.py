@@ -27,7 +27,7 @@ from broker.wire.facts import BackupRestored
 from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE
 from broker.wire.ids import Host
 from broker.wire.node import NodeEndpoint
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 
 LOCAL_RESTORED = "restored"
@@ -261,18 +261,24 @@ def find_warning(failover: FailoverState) -> Problem | None:
         case "led":
             if leader == poll.host:
                 leader = f"another machine named {leader}"
-            return Problem(
+            return build_problem(
                 ProblemCode.RESTORE_SUPERSEDED,
                 f"{leader} is the primary in term {poll.newest.term}, so this restored "
-                "host must not become primary. Run this here: certmesh ca destroy, then join "
-                "again and become a standby",
+                "host must not become primary",
+                Action(
+                    advice="run this here: certmesh ca destroy, then join again and become a "
+                    "standby"
+                ),
             )
         case "silent":
-            return Problem(
+            return build_problem(
                 ProblemCode.RESTORE_PRIMARY_SILENT,
                 f"restored from a backup, but {leader}, the primary in term "
-                f"{poll.newest.term}, does not answer; start it, or if it is permanently "
-                "gone: certmesh standby promote --force",
+                f"{poll.newest.term}, does not answer",
+                Action(
+                    "certmesh standby promote --force",
+                    advice="start it, or if it is permanently gone",
+                ),
             )
         case _:
             return Problem(

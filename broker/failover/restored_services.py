@@ -15,7 +15,7 @@ from broker.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.units import Millis
 from broker.wire.facts import MergeConflict, MergeConflictReviewed
 from broker.wire.facts_failover import RESTORED_SERVICE_RULE
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.replacement import ReplacementStep, ServiceSteps, format_step
 
 SERVICES_LISTED_MAX = 5
@@ -68,10 +68,11 @@ def describe(row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
 
 
 def build_warning(subjects: Sequence[str]) -> Problem:
-    return Problem(
+    return build_problem(
         ProblemCode.RESTORE_SERVICES_REVOKED,
         f"a restore revoked the certificates of {abbreviate_list(subjects, SERVICES_LISTED_MAX)}, "
-        "which get no more CRLs either; add these services again: certmesh review list",
+        "which get no more CRLs either",
+        Action("certmesh review list", advice="add these services again"),
     )
 
 

@@ -14,6 +14,7 @@ from broker.policy import renewal_schedule
 from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.units import UnixSeconds
 from broker.wire.inventory import HolderKind
+from broker.wire.problems import Action
 
 SCAN_LIMIT = 256
 """Only this many certificates are checked, earliest expiry first."""
@@ -24,7 +25,7 @@ REMINDER_THRESHOLDS_S = (7 * 86_400, 86_400)
 class OverdueGuest(msgspec.Struct, frozen=True):
     """A device or other holder without a node whose certificate is overdue for renewal.
 
-    `step` starts at 1 and grows with each reminder threshold passed. `command` renews the
+    `step` starts at 1 and grows with each reminder threshold passed. `action` renews the
     certificate or helps to diagnose the delay.
     """
 
@@ -32,7 +33,11 @@ class OverdueGuest(msgspec.Struct, frozen=True):
     label: str
     not_after: UnixSeconds
     step: int
-    command: str
+    action: Action
+
+    @property
+    def command(self) -> str:
+        return self.action.text
 
 
 def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest, ...]:
@@ -49,7 +54,7 @@ def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest
             )
             not_after = UnixSeconds(row.not_after)
             overdue[row.holder_id] = OverdueGuest(
-                row.holder_id, row.holder, not_after, step, _format_guest_renewal_command(node, row)
+                row.holder_id, row.holder, not_after, step, _advise_renewal(node, row)
             )
     return tuple(overdue.values())
 
@@ -60,17 +65,19 @@ def is_needed(node: NodeState, row: inventory.InventoryRow, now: UnixSeconds) ->
     return service is None or not absence.can_renew_later(node, service.owner, now)
 
 
-def _format_guest_renewal_command(node: NodeState, row: inventory.InventoryRow) -> str:
+def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
     service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
     owner = node.ledger.member(service.owner) if service is not None else None
     if service is not None and owner is not None:
         if node.deployments.get(owner.member_id) is not None:
-            return f"certmesh cert renew {service.service}, on {owner.host}"
-        return f"certmesh cert show {service.service}@{owner.host}"
+            return Action(f"certmesh cert renew {service.service}", owner.host)
+        return Action(f"certmesh cert show {service.service}@{owner.host}")
     if not row.is_current:
-        return f"install its newest certificate, then run certmesh device probe {row.holder}"
+        return Action(
+            f"certmesh device probe {row.holder}", advice="install its newest certificate, then run"
+        )
     if row.way == "csr":
-        return f"certmesh device sign {row.holder} CSR"
+        return Action(f"certmesh device sign {row.holder} CSR")
     if row.way == "made":
-        return f"certmesh device make {row.holder}"
-    return f"certmesh device show {row.holder}"
+        return Action(f"certmesh device make {row.holder}")
+    return Action(f"certmesh device show {row.holder}")

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from broker.core.caller import Moment
 from broker.health import hosts
-from broker.health.finding import Finding, Notice, attach, list_notices
+from broker.health.finding import Finding, Notice, attach, delegate, list_notices
 from broker.health.state import HealthState
 from broker.node import presence
 from broker.replication.standbys import describe_standbys
@@ -18,7 +18,7 @@ from broker.text import abbreviate_list
 from broker.units import UnixSeconds
 from broker.wire.failover import get_state_code
 from broker.wire.ids import Service
-from broker.wire.problems import Problem
+from broker.wire.problems import Action, Problem
 from broker.wire.problems import ProblemCode as Code
 
 PROMOTE = "certmesh standby promote"
@@ -38,11 +38,20 @@ def combine(health: HealthState, found: list[Problem], at: Moment) -> list[Probl
     if any(p.code == Code.PRIMARY_SILENT for p in found):
         found = [p for p in found if not _is_failure_to_reach_primary(p)]
     found = absorb_renewals(health, found, at.now)
+    offline = _list_offline_standbys(health, found, at)
+    return _absorb_standbys(health, found, offline, at) if offline else found
+
+
+def _list_offline_standbys(health: HealthState, found: list[Problem], at: Moment) -> list[str]:
     unready = {p.subject for p in found if p.code == Code.STANDBY_NOT_READY}
     holders = describe_standbys(health.replication, at.now_ms, at.now) if unready else ()
-    offline = [one.host for one in holders if one.state == "away" and one.host in unready]
-    if not offline:
-        return found
+    return [one.host for one in holders if one.state == "away" and one.host in unready]
+
+
+def _absorb_standbys(
+    health: HealthState, found: list[Problem], offline: Sequence[str], at: Moment
+) -> list[Problem]:
+    """List one problem for each offline standby, or one for all if they restrict the primary."""
     parts = [p for p in found if p.code in _OF_STANDBY and p.subject in offline]
     if state := _get_restriction(health, at):
         parts += (p for p in found if p.code in _OF_ISOLATION)
@@ -107,7 +116,7 @@ def _absorb(health: HealthState, cause: Problem, parts: Sequence[Problem]) -> Fi
         events.add("problem.raised")
     is_covered = not events.isdisjoint(health.settings.notify.on)
     notices = (n for n in list_notices(parts) if not is_covered or _is_deadline(health, n))
-    effects = (Finding(p.code, p.text, p.subject, is_delegated=is_covered) for p in parts)
+    effects = (delegate(p, is_delegated=is_covered) for p in parts)
     return replace(cause, notices=(*cause.notices, *notices), effects=(*cause.effects, *effects))
 
 
@@ -142,6 +151,8 @@ def _describe_standby(
         f"standby {absence}; {hint}",
         host,
         remedy=hint,
+        summary=f"standby {absence}",
+        action=hosts.advise_offline(host),
         notices=list_notices(parts),
         effects=tuple(_iter_effects(health, parts, now)),
     )
@@ -160,15 +171,16 @@ def _describe_restriction(
     if stops_ocsp:
         effect += ", and OCSP answers tryLater for valid certificates"
     role = "a caretaker" if state == "caretaker" else state
-    text = (
-        f"{absences}. {health.node.host} is {role}, so it {effect}; "
-        f"start {abbreviate_list(offline)}, or if it is really down: {PROMOTE}"
-    )
+    summary = f"{absences}. {health.node.host} is {role}, so it {effect}"
+    action = Action(PROMOTE, advice=f"start {abbreviate_list(offline)}, or if it is really down")
+    text = f"{summary}; {action.text}"
     return Finding(
         Code.PRIMARY_RESTRICTED,
         text,
         severity="error" if stops_ocsp else "warning",
         remedy=PROMOTE,
+        summary=summary,
+        action=action,
         notices=tuple(
             notice._replace(detail=text) if _is_about_redundancy(notice) else notice
             for notice in list_notices(parts)
@@ -188,7 +200,7 @@ def _iter_effects(
     for part in parts:
         is_offline = part.code == Code.MEMBER_OFFLINE
         is_covered = is_offline and _is_alerted(health, part.subject, parts, now)
-        yield Finding(part.code, part.text, part.subject, is_delegated=is_covered)
+        yield delegate(part, is_delegated=is_covered)
         if isinstance(part, Finding):
             yield from part.effects
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from broker.authority import expiry_dates
 from broker.display import thresholds
 from broker.display.formatting import format_rfc3339
+from broker.display.health import describe_deployment
 from broker.errors import NotAMemberError, RevokedError
 from broker.health import deployments
 from broker.health.finding import (
@@ -28,7 +29,7 @@ from broker.units import BACKDATE_S, DAY_S, UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
 from broker.wire.notifications import NoticeEvent
-from broker.wire.problems import Problem
+from broker.wire.problems import Action, Problem, build_problem
 from broker.wire.problems import ProblemCode as Code
 
 HOSTS_MAX = 64
@@ -124,17 +125,25 @@ def _delay_alerts(health: HealthState, finding: Finding) -> Finding:
 def _describe_expired(health: HealthState, member: MemberListEntry, now: UnixSeconds) -> Finding:
     host, mesh = member.host, health.node.get_mesh_row()
     entry = deployments.describe_host(member, now)
-    hint, overdue_s = entry.hint, now - (member.serving_until or now)
+    action, overdue_s = Action(f"certmesh host show {host}"), now - (member.serving_until or now)
     rejoin = f"certmesh invite create {host} --rejoin"
     if mesh is not None and host != health.node.host:
         if not _has_trusted_key(health, member.member_id):
-            hint = rejoin
+            action = Action(rejoin)
         elif not expired_grace.covers(mesh.policy, overdue_s):
-            hint = expired_grace.suggest_command(mesh.policy, overdue_s) or rejoin
+            action = Action(expired_grace.suggest_command(mesh.policy, overdue_s) or rejoin)
         elif member.offline and member.served not in _DEPLOYMENT_EVENTS:
-            hint = f"start {host}, which then renews by itself; if it is running: {hint}"
-    text, notices = f"{entry.problem}: {hint}", _alert_expiry(member, now)
-    return Finding(Code.MEMBER_EXPIRED, text, host, remedy=hint, notices=notices)
+            advice = f"start {host}, which then renews by itself; if it is running"
+            action = replace(action, advice=advice)
+    return Finding(
+        Code.MEMBER_EXPIRED,
+        f"{entry.problem}: {action.text}",
+        host,
+        remedy=action.text,
+        summary=entry.problem,
+        action=action,
+        notices=_alert_expiry(member, now),
+    )
 
 
 def _iter_reported(
@@ -148,11 +157,15 @@ def _iter_reported(
         return
     if entry.problem:
         notices = (_alert_deployment(health, member), *failed, *expiry)
-        code = Code.MEMBER_NOT_DEPLOYED
-        yield Finding(code, entry.warning, host, remedy=entry.hint, notices=notices)
+        yield attach(describe_deployment(Code.MEMBER_NOT_DEPLOYED, entry), notices)
     if member.last_error and not (entry.problem and member.last_error == member.served_detail):
-        text = f"renewing {host} failed: {member.last_error}"
-        yield Finding(Code.MEMBER_RENEWAL_FAILING, text, host, notices=failed, awaits=host)
+        problem = build_problem(
+            Code.MEMBER_RENEWAL_FAILING,
+            f"renewing {host} failed",
+            subject=host,
+            detail=member.last_error,
+        )
+        yield attach(problem, failed, awaits=host)
     elif crl := _describe_crl(health, member, now):
         failed = _alert_failure(health, member, f"its {crl}")
         yield Finding(
@@ -165,10 +178,12 @@ def _iter_reported(
 
 def _describe_overdue(member: MemberListEntry, notices: tuple[Notice, ...]) -> Finding:
     host = member.host
-    text = f"{host} is overdue for renewal"
+    summary, action = f"{host} is overdue for renewal", None
     if member.offline:
-        text += f" and offline; start it, or if it is gone: certmesh host revoke {host}"
-    return Finding(Code.MEMBER_RENEWAL_OVERDUE, text, host, notices=notices, awaits=host)
+        summary += " and offline"
+        action = Action(f"certmesh host revoke {host}", advice="start it, or if it is gone")
+    problem = build_problem(Code.MEMBER_RENEWAL_OVERDUE, summary, action, host)
+    return attach(problem, notices, awaits=host)
 
 
 def _describe_crl(health: HealthState, member: MemberListEntry, now: UnixSeconds) -> str:
@@ -193,8 +208,8 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
         yield _describe_overdue(own, expiry)
     is_shut_out = local_retry.must_sign_with_old_key(health.renewal, now)
     if failure and failure != health.node.own_certificate.detail and not is_shut_out:
-        text = f"renewal of this host's certificate is failing: {failure}"
-        found.append(Problem(Code.CERTIFICATE_RENEWAL_FAILING, text))
+        text = "renewal of this host's certificate is failing"
+        found.append(build_problem(Code.CERTIFICATE_RENEWAL_FAILING, text, detail=failure))
     for problem in found:
         yield attach(
             problem, notices.get(problem.code, ()) if not health.node.is_active_primary else ()
@@ -202,7 +217,8 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     crl_until = expiry_dates.get_for_local_ca_and_crl(health.authority).crl
     if crl := expiry_dates.format_crl_expiry_warning(crl_until, now):
         failed = _alert_failure(health, own, failure or f"its {crl}")
-        yield Finding(Code.CRL_EXPIRING, f"this host's {crl}: certmesh doctor", notices=failed)
+        problem = build_problem(Code.CRL_EXPIRING, f"this host's {crl}", Action("certmesh doctor"))
+        yield attach(problem, failed)
 
 
 def drop_effects_of_expiry(health: HealthState, found: list[Problem]) -> list[Problem]:
@@ -227,37 +243,43 @@ def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
         local_retry.describe_certificate_recovery(health.renewal, now),
     )
     if own.damage and not own.present:
-        yield Problem(
+        yield build_problem(
             Code.CERTIFICATE_UNUSABLE,
-            f"this host has no certificate that is intact ({own.damage}), so peers reject it: "
-            f"{recovery_hint}",
+            "this host has no certificate that is intact, so peers reject it",
+            Action(advice=recovery_hint),
+            detail=own.damage,
         )
     elif not own.present:
-        yield Problem(
+        yield build_problem(
             Code.CERTIFICATE_MISSING,
-            "this host has no certificate yet; to see what the renewal is waiting for: certmesh ps",
+            "this host has no certificate yet",
+            Action("certmesh ps", advice="to see what the renewal is waiting for"),
         )
     elif own.is_expired(now):
-        yield Problem(
+        yield build_problem(
             Code.CERTIFICATE_EXPIRED,
-            f"this host's certificate has expired, so peers reject it: {recovery_hint}",
+            "this host's certificate has expired, so peers reject it",
+            detail=recovery_hint,
         )
     elif local_retry.is_own_certificate_not_yet_valid(health.renewal, now):
         clock = f"the local time is {format_rfc3339(now)}"
-        yield Problem(
+        yield build_problem(
             Code.CERTIFICATE_NOT_YET_VALID,
-            f"this host's certificate is not yet valid, so peers reject it: {clock}; if that is "
-            f"correct, {recovery_hint}",
+            "this host's certificate is not yet valid, so peers reject it",
+            detail=f"{clock}; if that is correct, {recovery_hint}",
         )
     elif own.state in {"stale", "failed"}:
-        yield Problem(
+        yield build_problem(
             Code.CERTIFICATE_NOT_DEPLOYED,
-            f"this host serves an old certificate ({own.detail}): certmesh hook log",
+            "this host serves an old certificate",
+            Action("certmesh hook log"),
+            detail=own.detail,
         )
     elif own.damage:
-        yield Problem(
+        yield build_problem(
             Code.CERTIFICATE_DAMAGED,
-            f"this host's newest certificate is damaged ({own.damage}) and is being replaced",
+            "this host's newest certificate is damaged and is being replaced",
+            detail=own.damage,
         )
 
 
@@ -277,10 +299,10 @@ def iter_grace_advice(health: HealthState, now: UnixSeconds) -> Iterator[Problem
     longest_s = now - min(expiry_times)
     command = expired_grace.suggest_command(mesh.policy, longest_s)
     if command and not expired_grace.covers(mesh.policy, longest_s):
-        yield Problem(
+        yield build_problem(
             Code.MEMBER_GRACE_NEEDED,
-            f"{len(expiry_times)} hosts have expired and cannot renew; "
-            f"to let them renew automatically: {command}",
+            f"{len(expiry_times)} hosts have expired and cannot renew",
+            Action(command, advice="to let them renew automatically"),
         )
 
 

@@ -33,6 +33,7 @@ from broker.wire import deployments
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
+from broker.wire.problems import Action
 from broker.wire.ssh_trust import SSHHostReport
 
 HOSTS_MAX = 64
@@ -217,16 +218,23 @@ def _apply_objections(
     subject = f"service {entry.name} on {host}"
     if entry.state == "expired":
         is_excused = is_granted and not entry.step and absence.can_renew_later(node, member_id, now)
-        return replace(entry, state="unknown", problem="", hint="") if is_excused else entry
+        return (
+            replace(entry, state="unknown", problem="", hint="", summary="", command="")
+            if is_excused
+            else entry
+        )
     is_own = node.membership is not None and member_id == node.membership.member_id
     if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
+        command = f"certmesh cert {'renew' if is_granted else 'remove'} {label}"
         return replace(
             entry,
             state="revoked",
             detail=truncate("; ".join(filter(None, (REVOKED, entry.detail))), TEXT_LENGTH_MAX),
             problem=f"{subject} uses a revoked certificate"
             + (f" ({truncate(entry.detail, REASON_LENGTH_MAX)})" if entry.detail else ""),
-            hint=f"certmesh cert {'renew' if is_granted else 'remove'} {label}, on {host}",
+            hint=Action(command, host).text,
+            command=command,
+            summary=f"{subject} uses a revoked certificate" if entry.detail else "",
         )
     if is_granted or (entry.state in {"failed", "stale"} and entry.step != "issue"):
         return entry  # a failure that affects clients already comes first
@@ -236,7 +244,16 @@ def _apply_objections(
     hint = f"{grant}, with the names that certmesh cert list shows on {host}"
     problem = f"{subject} cannot be renewed, because {NOT_GRANTED}"
     detail = f"{NOT_GRANTED}; run {hint}"
-    return replace(entry, state="failed", step="issue", detail=detail, problem=problem, hint=hint)
+    return replace(
+        entry,
+        state="failed",
+        step="issue",
+        detail=detail,
+        problem=problem,
+        hint=hint,
+        summary="",
+        command="",
+    )
 
 
 def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[deployments.Deployment]:
@@ -279,10 +296,13 @@ def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Depl
     state: deployments.DeploymentState = (
         member.served if member.delivery == "away" else member.delivery
     )
+    summary = command = ""
     if state == "expired":
         problem = f"{host}'s certificate has expired"
     elif member.served in {"stale", "failed"}:
-        problem, hint = _describe_host_failure(member, now), f"certmesh hook log, on {host}"
+        summary, command = _summarize_host_failure(member), "certmesh hook log"
+        problem = f"{summary} ({_describe_host_failure(member, now)})"
+        hint = Action(command, host).text
     elif state == "stale":
         problem = f"{host} still serves its previous certificate"
     step: deployments.DeploymentStep = "probe" if member.served == "stale" else ""
@@ -298,6 +318,8 @@ def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Depl
         offline=member.offline,
         problem=problem,
         hint=hint if problem else "",
+        summary=summary,
+        command=command,
     )
 
 
@@ -307,9 +329,13 @@ def _describe_host_failure(member: MemberListEntry, now: UnixSeconds) -> str:
         detail += f" {format_duration_floor(max(0, now - member.served_at))} ago"
     if member.served_detail:
         detail += f": {member.served_detail[:REASON_LENGTH_MAX]}"
+    return detail
+
+
+def _summarize_host_failure(member: MemberListEntry) -> str:
     if member.served == "failed" and member.served_serial == member.serial:
-        return f"{member.host} failed to deploy its newest certificate ({detail})"
-    return f"{member.host} serves an old certificate ({detail})"
+        return f"{member.host} failed to deploy its newest certificate"
+    return f"{member.host} serves an old certificate"
 
 
 def _describe_service(
@@ -325,7 +351,11 @@ def _describe_service(
         "expired" if is_expired else deployments.judge_report(report)
     )
     problem = _describe_service_problem(report, now)
-    hint = _suggest_service_remedy(host, report, state, is_new=is_new, can_edit=can_edit)
+    summary = ""
+    if problem and _quotes_error(report):
+        plain = _describe_service_problem(report, now, with_detail=False)
+        summary = f"service {report.label} on {host} {plain}"
+    action = _suggest_service_remedy(host, report, state, is_new=is_new, can_edit=can_edit)
     return deployments.Deployment(
         host=host,
         kind="service",
@@ -340,8 +370,16 @@ def _describe_service(
         problem=truncate(f"service {report.label} on {host} {problem}", TEXT_LENGTH_MAX)
         if problem
         else "",
-        hint=truncate(hint, TEXT_LENGTH_MAX) if problem else "",
+        hint=truncate(action.text, TEXT_LENGTH_MAX) if problem else "",
+        summary=summary,
+        command=action.command if problem else "",
     )
+
+
+def _quotes_error(report: deployments.DeploymentReport) -> bool:
+    """What a probe saw, or what a service waits for, is the problem itself and not its cause."""
+    has_failed = deployments.judge_report(report) == "failed"
+    return has_failed and report.step != "probe" and not report.fails_crl_test
 
 
 def _suggest_service_remedy(
@@ -351,32 +389,33 @@ def _suggest_service_remedy(
     *,
     is_new: bool,
     can_edit: bool,
-) -> str:
+) -> Action:
     label = shlex.quote(report.label)
     renewal = f"certmesh cert renew {label}"
     edit = (
         f"certmesh cert edit {label}" if can_edit else f"certmesh cert add {label} ALL_ITS_OPTIONS"
     )
     if state == "expired":
-        return f"{renewal}, on {host}"
+        return Action(renewal, host)
     if is_new and report.step == "probe":
-        return (
-            f"configure and reload the server on {host}; to try again and see what it lacks: "
-            f"{edit}, on {host}"
+        return Action(
+            advice=f"configure and reload the server on {host}; to try again and see what it "
+            f"lacks: {edit}, on {host}"
         )
     if report.fails_crl_test:
-        return _suggest_crl_remedy(host, report, edit)
+        return Action(advice=_suggest_crl_remedy(host, report, edit))
     if state == "stale":
         files = report.place or "the service's files"
-        return f"on {host}, check that each name has a site that reads {files}, then run {renewal}"
+        check = f"check that each name has a site that reads {files}"
+        return Action(advice=f"on {host}, {check}, then run {renewal}")
     if state != "waiting":
-        return f"{renewal}, on {host}"
+        return Action(renewal, host)
     if deployments.is_service_down(report):
-        return (
-            f"start it on {host}, or look in its log if it is running; if its port has changed, "
-            f"run {edit} --probe PORT, on {host}"
+        return Action(
+            advice=f"start it on {host}, or look in its log if it is running; if its port has "
+            f"changed, run {edit} --probe PORT, on {host}"
         )
-    return f"certmesh cert list, on {host}"
+    return Action("certmesh cert list", host)
 
 
 def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
@@ -391,7 +430,9 @@ def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: s
     )
 
 
-def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSeconds) -> str:
+def _describe_service_problem(
+    report: deployments.DeploymentReport, now: UnixSeconds, *, with_detail: bool = True
+) -> str:
     """Return the rest of a sentence about a service, or "" if it needs no attention."""
     failure = {
         "waiting": "is waiting",
@@ -400,7 +441,7 @@ def _describe_service_problem(report: deployments.DeploymentReport, now: UnixSec
     }.get(deployments.judge_report(report), "")
     if report.fails_crl_test:
         failure = "fails the CRL test"
-    if failure and report.detail:
+    if failure and report.detail and with_detail:
         failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:
         expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"

@@ -7,11 +7,11 @@ ends when the ledger shows no fault, so a new primary neither repeats nor loses 
 from collections.abc import Iterator
 
 from broker.guests import served
-from broker.health.finding import DEVICE_PREFIX, Finding, Notice, Outcome
+from broker.health.finding import DEVICE_PREFIX, Finding, Notice, Outcome, attach
 from broker.health.state import HealthState
 from broker.units import UnixSeconds
 from broker.wire.guests import PROBE_PROBLEMS
-from broker.wire.problems import ProblemCode
+from broker.wire.problems import Action, ProblemCode, build_problem
 
 DEVICES_MAX = 256
 FOREIGN_CHECKS_MIN = 2
@@ -23,14 +23,17 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         for row in health.ledger.list_probes_of_guest(guest_id):
             state = served.get_probe_state_if_alert_is_due(health.ledger, guest_id, row, now)
             if state not in {"", "expired"}:
-                yield Finding(
+                part = "full chain" if state == "untrusted" else "certificate"
+                problem = build_problem(
                     ProblemCode.GUEST_NOT_DEPLOYED,
-                    f"device {label} serves {PROBE_PROBLEMS[state]} at {row.target}: install its "
-                    f"newest {'full chain' if state == 'untrusted' else 'certificate'}, then run "
-                    f"certmesh device probe {label}",
+                    f"device {label} serves {PROBE_PROBLEMS[state]} at {row.target}",
+                    Action(
+                        f"certmesh device probe {label}",
+                        advice=f"install its newest {part}, then run",
+                    ),
                     label,
-                    notices=alert_mismatch(health, guest_id, label),
                 )
+                yield attach(problem, alert_mismatch(health, guest_id, label))
 
 
 def alert_mismatch(health: HealthState, guest_id: str, label: str) -> tuple[Notice, ...]:

@@ -11,19 +11,23 @@ from broker.health.state import HealthState
 from broker.renewal.deployed_certificates import get_served_state
 from broker.ssh.health import find_expiring_user_certificates
 from broker.units import UnixSeconds
+from broker.wire.problems import Action, HealthProblem, build_problem
 from broker.wire.problems import ProblemCode as Code
 
 CA_SUBJECT, EXTERNAL_ROOT_SUBJECT = "ca", "root from outside"
 
 
-def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
+def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[HealthProblem]:
     """Warn if the CA expires, or if its cross-signature expires or is pending."""
     host, mesh = health.node.host, health.node.get_mesh_row()
     if ca := ca_expiry.build_issuing_ca_warning(health.authority, now):
         effect = "" if ca.not_after > now else ", so nothing can be issued"
+        summary = f"the CA certificate {_format(ca.not_after, now)}{effect}"
         yield Finding(
             Code.CA_EXPIRING if ca.not_after > now else Code.CA_EXPIRED,
-            f"the CA certificate {_format(ca.not_after, now)}{effect}: {ca.command}",
+            f"{summary}: {ca.command}",
+            summary=summary,
+            action=ca.action,
             notices=(
                 Notice("ca.expiring", CA_SUBJECT, host, ca.command, ca.step, str(ca.not_after)),
             ),
@@ -32,15 +36,19 @@ def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         health.authority, mesh.pin if mesh else ""
     )
     if name and until is None:
-        yield Finding(
+        yield build_problem(
             Code.CROSS_SIGNATURE_PENDING,
-            f'waiting for "{name}" to cross-sign the CA: certmesh ca install FILE',
+            f'waiting for "{name}" to cross-sign the CA',
+            Action("certmesh ca install FILE"),
         )
     elif cross := ca_expiry.build_cross_signature_warning(health.authority, now):
         end, command = cross.not_after, cross.command
+        summary = f'the cross-signature by "{name}" {_format(end, now)}'
         yield Finding(
             Code.CROSS_SIGNATURE_EXPIRING if end > now else Code.CROSS_SIGNATURE_EXPIRED,
-            f'the cross-signature by "{name}" {_format(end, now)}: {command}',
+            f"{summary}: {command}",
+            summary=summary,
+            action=cross.action,
             notices=(
                 Notice("root.expiring", EXTERNAL_ROOT_SUBJECT, host, command, cross.step, str(end)),
             ),
@@ -55,10 +63,13 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         owner = health.ledger.member(holder.owner) if holder else None
         if holder and get_served_state(health.node, holder, now) == "expired":
             continue  # it is listed as `service.expired`
+        summary = f"the certificate of {label} {_format(end, now)}"
         yield Finding(
             Code.GUEST_EXPIRING if end > now else Code.GUEST_EXPIRED,
-            f"the certificate of {label} {_format(end, now)}: {command}",
+            f"{summary}: {command}",
             label,
+            summary=summary,
+            action=guest.action,
             remedy=command,
             awaits=owner.host if owner else "",
             notices=(
@@ -68,10 +79,13 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         )
     for row in find_expiring_user_certificates(health.node, now):
         command = f"certmesh ssh sign {row.holder} KEY.pub --role {','.join(row.names)}"
+        summary = f"the SSH certificate of {row.holder} {_format(row.not_after, now)}"
         yield Finding(
             Code.SSH_USER_EXPIRING,
-            f"the SSH certificate of {row.holder} {_format(row.not_after, now)}: {command}",
+            f"{summary}: {command}",
             row.holder,
+            summary=summary,
+            action=Action(command),
             notices=(
                 Notice("ssh.expiring", row.serial, row.holder, command, 1, str(row.not_after)),
             ),

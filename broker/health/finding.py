@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
+from msgspec.structs import asdict, replace
+
 from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import HealthProblem, Problem
 
@@ -43,8 +45,13 @@ class Finding(HealthProblem, frozen=True):
     awaits: str = ""
 
 
-def attach(problem: Problem, notices: Iterable[Notice]) -> Finding:
-    return Finding(problem.code, problem.text, problem.subject, notices=tuple(notices))
+def attach(problem: Problem, notices: Iterable[Notice], *, awaits: str = "") -> Finding:
+    return replace(Finding(**asdict(problem)), notices=tuple(notices), awaits=awaits)
+
+
+def delegate(problem: Problem, *, is_delegated: bool) -> Finding:
+    """Return a problem without notices and effects, and say whether another alert covers it."""
+    return replace(attach(problem, ()), effects=(), is_delegated=is_delegated)
 
 
 def list_notices(problems: Iterable[Problem]) -> tuple[Notice, ...]:

@@ -49,7 +49,7 @@ from broker.units import UnixSeconds
 from broker.wire.deployments import Deployment
 from broker.wire.failover import get_state_code
 from broker.wire.node import OutageToleranceView
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, HealthProblem, Problem, ProblemCode, build_problem
 from broker.wire.watchdog import SupervisedProcessEntry
 
 UNKNOWN_HOSTS_SHOWN = 4
@@ -167,10 +167,11 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
                 ". Its servers may admit clients that were revoked since. If no key holder is "
                 "left, restore a backup on a new machine"
             )
-        yield Problem(
+        rejoin = format_rejoin_hint(node.host, node.membership.member_id, *rejection)
+        yield build_problem(
             ProblemCode.NODE_REMOVED,
-            f"this host is {describe_rejection(rejection.reason)}: {reason}; to "
-            f"rejoin: {format_rejoin_hint(node.host, node.membership.member_id, *rejection)}",
+            f"this host is {describe_rejection(rejection.reason)}: {reason}",
+            Action(advice=f"to rejoin: {rejoin}"),
         )
     if health.core.storage is not None:
         yield roles.describe_storage_failure(health, health.core.storage)
@@ -207,12 +208,16 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
     for host in missing[-UNKNOWN_HOSTS_SHOWN:]:
         if peer_auth.has_lost_renewal(health.node, host):
             wait = "start the former primary, or " * bool(former_primaries.list_absent(health.node))
+            action = Action(
+                f"certmesh invite create {host} --rejoin", advice=f"{wait}re-enroll the host"
+            )
             yield Finding(
                 ProblemCode.MEMBER_UNKNOWN,
                 f"{host} cannot renew certificates or confirm revocations, because a failover or a "
                 "restore has lost its latest renewal",
                 host,
-                remedy=f"{wait}re-enroll the host: certmesh invite create {host} --rejoin",
+                remedy=action.text,
+                action=action,
             )
             continue
         if health.ledger.member_by_host(host):
@@ -224,17 +229,21 @@ def _collect_unknown_host_warnings(health: HealthState, at: Moment) -> Iterable[
                 remedy="enroll it under another name, with the commands in its own status",
             )
             continue
-        yield Problem(
+        yield build_problem(
             ProblemCode.MEMBER_UNKNOWN,
             f"{host} has a certificate from this CA but is not a known host, which can happen "
-            f"after a restore: certmesh invite create {host}; then on that host: "
-            f"{peer_auth.REMOTE_REJOIN_HINT}",
+            "after a restore",
+            Action(
+                advice=f"certmesh invite create {host}; then on that host: "
+                f"{peer_auth.REMOTE_REJOIN_HINT}"
+            ),
             host,
         )
     if len(missing) > UNKNOWN_HOSTS_SHOWN:
-        yield Problem(
+        yield build_problem(
             ProblemCode.MEMBER_UNKNOWN,
-            f"and {len(missing) - UNKNOWN_HOSTS_SHOWN} more unknown hosts: certmesh events",
+            f"and {len(missing) - UNKNOWN_HOSTS_SHOWN} more unknown hosts",
+            Action("certmesh events"),
         )
 
 
@@ -256,29 +265,32 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
         yield _describe_silent_primary(health, at)
     row = node.rollover()
     if node.role == "primary" and row is not None and row.phase == "trusting":
-        yield Problem(
+        yield build_problem(
             ProblemCode.CA_ROLLOVER_UNFINISHED,
-            "a CA rollover was started but not finished: certmesh ca rollover status",
+            "a CA rollover was started but not finished",
+            Action("certmesh ca rollover status"),
         )
     if lag := get_replication_lag_if_over_limit(health):
-        yield Problem(
+        yield build_problem(
             ProblemCode.STANDBY_LAGGING,
-            f"this standby is {lag} journal entries behind: certmesh standby sync",
+            f"this standby is {lag} journal entries behind",
+            Action("certmesh standby sync"),
         )
     for witness in (
         health.audit.witnesses.list_confirmed_mismatches() if node.role == "primary" else ()
     ):
-        yield Problem(
+        yield build_problem(
             ProblemCode.AUDIT_WITNESS_MISMATCH,
             f"{witness.host} recorded audit log entry {witness.head.sequence}, which is missing or "
-            "different on this host: certmesh audit verify",
+            "different on this host",
+            Action("certmesh audit verify"),
             witness.host,
         )
     if node.role == "primary":
         yield from iter_review_warnings(health.ledger)
 
 
-def _describe_silent_primary(health: HealthState, at: Moment) -> Finding:
+def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
     """Say why this standby has not taken over, and name the command if one would make it."""
     node, election = health.node, health.node.election
     assert election is not None
@@ -288,14 +300,14 @@ def _describe_silent_primary(health: HealthState, at: Moment) -> Finding:
         text += f"; failover is blocked: {election.withheld}"
     unready = election.explain_unready_standby(node.get_election_inputs())
     needs_lease = health.ledger.is_shared and health.settings.failover.mode != "manual"
-    hint, remedy = _format_address_hint(health), ""
+    action, remedy = _advise_new_address(health), ""
     if get_state_code(unready) == "lagging":
         remedy = f"{causes.PROMOTE} --force"
-        hint += f"; if it is gone, give up its last changes: {remedy}"
+        action = Action(remedy, advice=f"{action.text}; if it is gone, give up its last changes")
     elif election.withheld and not unready and not needs_lease:
         remedy = causes.PROMOTE
-        hint += f"; if it is really down: {remedy}"
-    return Finding(ProblemCode.PRIMARY_SILENT, f"{text}; {hint}", remedy=remedy)
+        action = Action(remedy, advice=f"{action.text}; if it is really down")
+    return build_problem(ProblemCode.PRIMARY_SILENT, text, action, remedy=remedy)
 
 
 def _iter_unreachable_primary(health: HealthState, at: Moment) -> Iterator[Problem]:
@@ -306,21 +318,21 @@ def _iter_unreachable_primary(health: HealthState, at: Moment) -> Iterator[Probl
     silent_s = (at.now_ms - node.mesh_view.answered_ms.get(primary.host, at.now_ms)) // 1000
     # In a large mesh, the primary asks for heartbeats that are more than one grace period apart.
     if silent_s > max(2 * health.settings.failover.grace.s, compute_heartbeat_timeout_s(node)):
-        yield Problem(
+        yield build_problem(
             ProblemCode.PRIMARY_UNREACHABLE,
             f"the primary {primary.host} has not answered for {format_duration_floor(silent_s)}, "
-            f"so this host may miss renewals and revocations; {_format_address_hint(health)}",
+            f"so this host may miss renewals and revocations",
+            _advise_new_address(health),
             primary.host,
         )
 
 
-def _format_address_hint(health: HealthState) -> str:
+def _advise_new_address(health: HealthState) -> Action:
     primary = health.node.get_remote_primary_endpoint()
     default_port = split_host_and_port(ListenSettings().mesh)[1]
     port = f":{primary.mesh_port}" if primary and primary.mesh_port != default_port else ""
-    return (
-        f"start it, or if it has a new address: certmesh config set discovery.peers ADDRESS{port}"
-    )
+    command = f"certmesh config set discovery.peers ADDRESS{port}"
+    return Action(command, advice="start it, or if it has a new address")
 
 
 def find_key_holders_not_answering(health: HealthState, at: Moment) -> dict[str, int]:
@@ -346,10 +358,11 @@ def _collect_unresponsive_standbys(health: HealthState, at: Moment) -> Iterable[
     if primary is None or primary.host in silent:
         return
     for host, silent_s in silent.items():
-        yield Problem(
+        yield build_problem(
             ProblemCode.STANDBY_SILENT,
             f"standby {host} has not answered for {format_duration_floor(silent_s)} and cannot "
-            f"serve this host if {primary.host} fails: certmesh status, on {host}",
+            f"serve this host if {primary.host} fails",
+            Action("certmesh status", host),
             host,
         )
 
@@ -357,10 +370,10 @@ def _collect_unresponsive_standbys(health: HealthState, at: Moment) -> Iterable[
 def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     processes = health.processes
     for instance in processes.workers.list_workers_with_version_mismatch(at.now_ms):
-        yield Problem(
+        yield build_problem(
             ProblemCode.PROCESS_VERSION_MISMATCH,
-            f"{instance} runs a different version than the broker and will restart "
-            "automatically; if this persists, the broker is outdated: certmesh restart",
+            f"{instance} runs a different version than the broker and will restart automatically",
+            Action("certmesh restart", advice="if this persists, the broker is outdated"),
             instance,
         )
     down = {
@@ -370,9 +383,10 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
     }
     for worker in processes.workers.list_all_workers():
         if worker.liveness in {"suspect", "dead"} and worker.instance not in down:
-            yield Problem(
+            yield build_problem(
                 ProblemCode.PROCESS_UNRESPONSIVE,
-                f"process {worker.instance} is {worker.liveness}: certmesh ps",
+                f"process {worker.instance} is {worker.liveness}",
+                Action("certmesh ps"),
                 worker.instance,
             )
         elif (
@@ -380,27 +394,33 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
             and worker.beat.last_error
             and not health.node.get_membership_rejection_reason()
         ):
-            yield Problem(
+            yield HealthProblem(
                 ProblemCode.PROCESS_ERROR,
                 f"{worker.instance}: {worker.beat.last_error}",
                 worker.instance,
+                summary=f"the last run of process {worker.instance} failed",
+                detail=worker.beat.last_error,
             )
     for process in down.values():
-        name = process.program
-        yield Problem(
+        name, detail = process.program, _describe_process_exit(process)
+        summary = f"process {name} is {process.state}"
+        yield HealthProblem(
             ProblemCode.PROCESS_DOWN,
-            f"process {name} is {process.state}{_describe_process_exit(process)}: see "
-            f"log/{name}.log",
+            f"{summary}{f' ({detail})' if detail else ''}: see log/{name}.log",
             name,
+            summary=summary,
+            detail=detail,
+            action=Action("certmesh ps", advice=f"see log/{name}.log, or run"),
         )
     for process in processes.programs.values():
         if process.program not in down and process.ends >= CRASH_LOOP_THRESHOLD:
             # A crash-looping process looks healthy between crashes, so warn until it is stable.
-            yield Problem(
+            yield build_problem(
                 ProblemCode.PROCESS_CRASHING,
-                f"process {process.program} keeps crashing{_describe_process_exit(process)}: "
-                "certmesh ps",
+                f"process {process.program} keeps crashing",
+                Action("certmesh ps"),
                 process.program,
+                detail=_describe_process_exit(process),
             )
 
 
@@ -409,7 +429,7 @@ def _describe_process_exit(process: SupervisedProcessEntry) -> str:
     details = [process.last_exit] if process.last_exit else []
     if process.next_start_ms is not None:
         details.append(f"next start in {format_duration_floor(process.next_start_ms // 1000)}")
-    return f" ({'; '.join(details)})" if details else ""
+    return "; ".join(details)
 
 
 def _collect_outage_tolerance(
@@ -436,5 +456,7 @@ def _collect_outage_tolerance(
         ProblemCode.OUTAGE_BUDGET_NOT_MET,
         warning if already_reported or not advice else f"{warning}: {advice}",
         host,
+        summary=warning,
+        action=None if already_reported else Action(advice=advice),
         awaits=host if outage.planned_s >= outage.budget_s else "",
     )

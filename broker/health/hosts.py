@@ -1,12 +1,12 @@
 """The health of whole hosts: what each reports about itself, and which have gone silent."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 
 from broker.core.caller import Moment
 from broker.errors import MeshError
-from broker.health.finding import Finding
+from broker.health.finding import Finding, delegate
 from broker.health.rules import get_rule
 from broker.health.state import HealthState
 from broker.ledger.rows import MemberRow
@@ -20,7 +20,7 @@ from broker.text import abbreviate_list, replace_unprintable, truncate
 from broker.units import UnixSeconds
 from broker.wire.deployments import CHECK_SITES_MAX, HOST_PROBLEMS_MAX, Duties, HostReport
 from broker.wire.ids import Service
-from broker.wire.problems import Problem
+from broker.wire.problems import Action, HealthProblem, Problem, build_problem
 from broker.wire.problems import ProblemCode as Code
 
 HOSTS_MAX = 256
@@ -43,7 +43,7 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
     """Describe this host from its latest findings, without those that a restart causes."""
     settings, saved = health.settings, _read_settings(health, at)
     lasting = [
-        Problem(problem.code, truncate(problem.text, TEXT_LENGTH_MAX), problem.subject)
+        _shorten(problem)
         for problem in health.found
         if problem.code in _UNSEEN
         and (problem.code not in _STOPPED or (problem.since or 0) < at.now)
@@ -68,6 +68,17 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
     )
 
 
+def _shorten(problem: HealthProblem) -> HealthProblem:
+    """Keep what the primary shows. It takes the remedy from its own rules, not from a member."""
+    return HealthProblem(
+        problem.code,
+        truncate(problem.text, TEXT_LENGTH_MAX),
+        problem.subject,
+        summary=truncate(problem.summary, TEXT_LENGTH_MAX),
+        detail=truncate(problem.detail, TEXT_LENGTH_MAX),
+    )
+
+
 def _has_deploy_hooks(health: HealthState, saved: Settings) -> bool:
     with suppress(OSError):
         if list_hook_executables(health.paths.home, "deploy"):
@@ -86,22 +97,22 @@ def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
             text = f"{name} admits revoked certificates, because its proxy does not ask the check"
             if site not in health.roster.sites.admitting:
                 text = f"{name} has admitted a revoked certificate, and not asked the check since"
-            yield Problem(Code.CHECK_BYPASSED, f"{text}: certmesh doctor", name)
+            yield build_problem(Code.CHECK_BYPASSED, text, Action("certmesh doctor"), name)
         elif site in health.roster.sites.failing:
             text = f"{name} does not answer, or refuses without the revocation check's verdict"
-            yield Problem(Code.CHECK_UNVERIFIED, f"{text}: certmesh doctor", name)
+            yield build_problem(Code.CHECK_UNVERIFIED, text, Action("certmesh doctor"), name)
     report, address = health.roster.check_report, saved.listen.check
     silent_ms = at.now_ms - max(report[1] if report else 0, health.saved_ms)
     if address and health.processes.programs and silent_ms > CHECK_SILENCE_MS:
         text = f"the revocation check does not run at {address}, so its sites refuse all clients"
-        yield Problem(Code.CHECK_DOWN, f"{text}: certmesh doctor", Service.GATEWAY.value)
+        yield build_problem(Code.CHECK_DOWN, text, Action("certmesh doctor"), Service.GATEWAY.value)
 
 
 def iter_settings_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
     _read_settings(health, at)
     if not health.is_saved_valid:
-        text = "certmesh.toml is invalid, so the node cannot restart: certmesh config validate"
-        yield Problem(Code.SETTINGS_INVALID, text)
+        text = "certmesh.toml is invalid, so the node cannot restart"
+        yield build_problem(Code.SETTINGS_INVALID, text, Action("certmesh config validate"))
 
 
 def _read_settings(health: HealthState, at: Moment) -> Settings:
@@ -119,25 +130,35 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
     """On the primary, yield one problem for each host that is missed or reports a fault."""
     node = health.node
     for row in iter_missed(node, now):
-        hint = format_offline_hint(row.host)
-        text = f"{describe_absence(node, row.member_id, row.host)}: {hint}"
-        yield Finding(Code.MEMBER_OFFLINE, text, row.host)
+        summary = describe_absence(node, row.member_id, row.host)
+        text = f"{summary}: {format_offline_hint(row.host)}"
+        yield Finding(
+            Code.MEMBER_OFFLINE, text, row.host, summary=summary, action=advise_offline(row.host)
+        )
     faulty = (key for key, row in node.deployments.items() if row.host and row.host.problems)
     for member_id in islice(faulty, HOSTS_MAX):
         member, report = node.ledger.member(member_id), node.deployments.get_host(member_id)
         if member is None or member.state != "active" or presence.is_offline(node, member, now):
             continue
-        *first, last = (replace_unprintable(problem.text, " ") for problem in report.problems)
-        text = "; ".join((*(one.removesuffix(": certmesh doctor") for one in first), last))
-        yield Finding(
-            Code.MEMBER_UNHEALTHY,
-            f"on {member.host}: {text}",
-            member.host,
-            "error"
-            if any(get_rule(p.code).severity == "error" for p in report.problems)
-            else "warning",
-            is_delegated=report.audience == health.settings.notify.recipients_checksum != "",
-        )
+        has_alerted = report.audience == health.settings.notify.recipients_checksum != ""
+        yield delegate(_describe_unhealthy(member.host, report.problems), is_delegated=has_alerted)
+
+
+def _describe_unhealthy(host: str, problems: Sequence[HealthProblem]) -> HealthProblem:
+    rules = [get_rule(problem.code) for problem in problems]
+    has_one_fault = len(problems) == 1 and problems[0].code in _UNSEEN
+    text = "; ".join(problem.text for problem in problems)
+    summary = "; ".join(problem.summary or problem.text for problem in problems)
+    detail = "; ".join(problem.detail for problem in problems if problem.detail)
+    return HealthProblem(
+        Code.MEMBER_UNHEALTHY,
+        replace_unprintable(f"on {host}: {text}", " "),
+        host,
+        "error" if any(rule.severity == "error" for rule in rules) else "warning",
+        summary=replace_unprintable(f"on {host}: {summary}", " "),
+        detail=replace_unprintable(detail, " "),
+        action=Action(rules[0].command if has_one_fault else "certmesh doctor", host),
+    )
 
 
 def iter_missed(node: NodeState, now: UnixSeconds) -> Iterator[MemberRow]:
@@ -166,7 +187,7 @@ def excuse_if_often_off(node: NodeState, problem: Problem, now: UnixSeconds) -> 
     row = node.ledger.member_by_host(problem.subject)
     if row and node.deployments.get_host(row.member_id).often_off:
         is_off = presence.is_offline(node, row, now)
-        return Finding(problem.code, problem.text, problem.subject, is_delegated=is_off)
+        return delegate(problem, is_delegated=is_off)
     return problem
 
 
@@ -174,6 +195,10 @@ def describe_absence(node: NodeState, member_id: str, host: str) -> str:
     missed = _name_duties(duties.get(node, member_id))
     effect = f" and may no longer serve {abbreviate_list(missed)}" if missed else ""
     return f"{host} is offline{effect}"
+
+
+def advise_offline(host: str) -> Action:
+    return Action("certmesh doctor", host, "start it, or if it is running")
 
 
 def format_offline_hint(host: str) -> str:

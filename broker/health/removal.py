@@ -13,7 +13,7 @@ from broker.health.finding import Finding
 from broker.health.rules import get_rule
 from broker.node.state import NodeState
 from broker.wire.deployments import Deployment
-from broker.wire.problems import Problem
+from broker.wire.problems import Action, Problem
 from broker.wire.problems import ProblemCode as Code
 
 HINT = "rejoin the mesh"
@@ -36,7 +36,7 @@ def correct_hint(entry: Deployment) -> Deployment:
     """Do not advise a renewal, which the CA would refuse."""
     if not entry.problem or entry.kind == "host" or entry.state == "waiting":
         return entry
-    return replace(entry, hint=HINT)
+    return replace(entry, hint=HINT, command="")
 
 
 def iter_relevant(problems: Iterable[Problem]) -> Iterator[Problem]:
@@ -45,7 +45,7 @@ def iter_relevant(problems: Iterable[Problem]) -> Iterator[Problem]:
         code = problem.code
         if code in {Code.CERTIFICATE_RENEWAL_FAILING, Code.MEMBER_RENEWAL_OVERDUE}:
             assert isinstance(problem, Finding)
-            yield replace(problem, remedy=HINT)
+            yield replace(problem, remedy=HINT, action=Action(advice=HINT))
         elif code.startswith(_OF_OWN_SERVERS) or (
             get_rule(code).scope in {"node", "local"} and not code.startswith(_OF_KEY_HOLDERS)
         ):

@@ -16,6 +16,7 @@ from broker.replication.standbys import describe_standbys
 from broker.units import Millis
 from broker.wire.approval import SERVICE_METHOD
 from broker.wire.failover import StandbyListEntry
+from broker.wire.problems import Action, build_problem
 from broker.wire.problems import ProblemCode as Code
 
 APPROVALS_MAX = 256
@@ -110,8 +111,10 @@ def iter_locked_ca(health: HealthState, *, is_needed: bool = False) -> Iterator[
     is_standby = node.role == "standby"
     effect = "this standby cannot take over" if is_standby else "nothing can be issued or renewed"
     blocked = Notice("failover.blocked", node.membership.member_id, node.host, "")
-    text = f"the CA key is locked, so {effect}: certmesh ca unlock"
-    yield Finding(Code.CA_LOCKED, text, notices=(blocked,) if is_needed else ())
+    problem = build_problem(
+        Code.CA_LOCKED, f"the CA key is locked, so {effect}", Action("certmesh ca unlock")
+    )
+    yield attach(problem, (blocked,) if is_needed else ())
 
 
 def get_takeover_wait_ms(health: HealthState, now_ms: Millis) -> int | None:
@@ -127,11 +130,13 @@ def describe_storage_failure(health: HealthState, error: StorageFailure | Storag
     if health.node.role == "primary":
         effect = "nothing can be issued, renewed or revoked"
     notice = Notice("storage.failed", host, host, error.detail, delay_ms=STORAGE_DELAY_MS)
-    return Finding(
+    problem = build_problem(
         Code.LEDGER_UNWRITABLE,
-        f"the ledger is not writable, so {effect}: {error.detail}; {error.hint}",
-        notices=() if _is_reported_by_primary(health) else (notice,),
+        f"the ledger is not writable, so {effect}",
+        Action(advice=error.hint),
+        detail=error.detail,
     )
+    return attach(problem, () if _is_reported_by_primary(health) else (notice,))
 
 
 def _is_reported_by_primary(health: HealthState) -> bool:

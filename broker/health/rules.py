@@ -3,11 +3,13 @@
 Every `ProblemCode` is either in `RULES` or in `COMMAND_WARNINGS`, which a test enforces.
 """
 
+import shlex
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from broker.units import DAY_S, HOUR_S
 from broker.wire.notifications import NoticeEvent, Severity
+from broker.wire.problems import Action
 from broker.wire.problems import ProblemCode as Code
 
 Scope = Literal["mesh", "holders", "node", "local"]
@@ -56,13 +58,20 @@ class Rule(NamedTuple):
     """How to treat one code.
 
     `alert` can name an event. The finding then carries a `Notice` for it, or for a related
-    event that names the cause better. `remedy` may contain `{subject}`.
+    event that names the cause better. `command` is the usual remedy, and may contain `{subject}`.
+    `on_subject` says that it must run on the host that the problem is about.
     """
 
     severity: Severity
     scope: Scope
     alert: After | Covered | Never | NoticeEvent
-    remedy: str
+    command: str
+    on_subject: bool = False
+
+    def build_action(self, subject: str) -> Action:
+        subject = subject or "HOST"
+        command = self.command.format(subject=shlex.quote(subject))
+        return Action(command, subject if self.on_subject else "")
 
 
 _BACKUP = After(HOUR_S, "backup")
@@ -129,7 +138,7 @@ RULES: Mapping[str, Rule] = {
     Code.CERTIFICATE_UNUSABLE: Rule("error", "node", After(group="certificate"), "certmesh doctor"),
     Code.CHECK_BYPASSED: Rule("error", "node", After(per_subject=False), "certmesh doctor"),
     Code.CHECK_DOWN: Rule("error", "node", _PROCESS, "certmesh doctor"),
-    Code.CHECK_OUTDATED: Rule("warning", "mesh", _NOT_ENFORCED, "certmesh doctor, on {subject}"),
+    Code.CHECK_OUTDATED: Rule("warning", "mesh", _NOT_ENFORCED, "certmesh doctor", on_subject=True),
     Code.CHECK_UNVERIFIED: Rule(
         "warning", "node", After(unless=(Code.CHECK_DOWN,), per_subject=False), "certmesh doctor"
     ),
@@ -160,23 +169,23 @@ RULES: Mapping[str, Rule] = {
         "warning", "mesh", Covered("member.expired"), "certmesh host list"
     ),
     Code.MEMBER_NOT_DEPLOYED: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh hook log, on {subject}"
+        "warning", "mesh", "served.mismatch", "certmesh hook log", on_subject=True
     ),
-    Code.MEMBER_OFFLINE: Rule("warning", "mesh", After(), "certmesh doctor, on {subject}"),
+    Code.MEMBER_OFFLINE: Rule("warning", "mesh", After(), "certmesh doctor", on_subject=True),
     Code.MEMBER_RENEWAL_FAILING: Rule(
         "warning", "mesh", "renewal.failed", "certmesh host show {subject}"
     ),
     Code.MEMBER_RENEWAL_OVERDUE: Rule(
         "warning", "mesh", "member.expiring", "certmesh host show {subject}"
     ),
-    Code.MEMBER_UNHEALTHY: Rule("warning", "mesh", After(), "certmesh doctor, on {subject}"),
+    Code.MEMBER_UNHEALTHY: Rule("warning", "mesh", After(), "certmesh doctor", on_subject=True),
     Code.MEMBER_UNKNOWN: Rule("warning", "mesh", After(), "certmesh invite create {subject}"),
     Code.NODE_CLONED: Rule("error", "local", Covered("member.doubled"), "certmesh doctor"),
     Code.NODE_REMOVED: Rule(
         "error", "local", Never("An operator removed the host."), "certmesh join INVITE"
     ),
     Code.NOTIFY_ONLY_ON_STANDBY: Rule(
-        "warning", "local", After(), "certmesh config share, on {subject}"
+        "warning", "local", After(), "certmesh config share", on_subject=True
     ),
     Code.OCSP_ISOLATED: Rule(
         "error", "mesh", After(group="ocsp", per_subject=False), "certmesh standby promote"
@@ -191,7 +200,7 @@ RULES: Mapping[str, Rule] = {
         "certmesh ca policy show",
     ),
     Code.OUTAGE_BUDGET_NOT_MET: Rule(
-        "warning", "holders", _OVER_BUDGET, "certmesh cert list, on {subject}"
+        "warning", "holders", _OVER_BUDGET, "certmesh cert list", on_subject=True
     ),
     Code.PRIMARY_RESTRICTED: Rule("warning", "node", After(DAY_S), "certmesh standby list"),
     Code.PRIMARY_SILENT: Rule("error", "local", _NO_PRIMARY, "certmesh standby list"),
@@ -217,32 +226,34 @@ RULES: Mapping[str, Rule] = {
         "warning", "mesh", Covered("failover.promoted"), "certmesh review list"
     ),
     Code.REVOCATION_UNENFORCED: Rule(
-        "warning", "mesh", _NOT_ENFORCED, "certmesh doctor, on {subject}"
+        "warning", "mesh", _NOT_ENFORCED, "certmesh doctor", on_subject=True
     ),
     Code.SERVICE_EXPIRED: Rule(
-        "error", "mesh", "member.expired", "certmesh cert list, on {subject}"
+        "error", "mesh", "member.expired", "certmesh cert list", on_subject=True
     ),
-    Code.SERVICE_FAILED: Rule("warning", "mesh", "hook.failed", "certmesh cert list, on {subject}"),
+    Code.SERVICE_FAILED: Rule(
+        "warning", "mesh", "hook.failed", "certmesh cert list", on_subject=True
+    ),
     Code.SERVICE_PASSES_FOR_NODE: Rule(
-        "warning", "mesh", After(), "certmesh version, on {subject}"
+        "warning", "mesh", After(), "certmesh version", on_subject=True
     ),
     Code.SERVICE_REVOKED: Rule(
-        "error", "mesh", "served.mismatch", "certmesh cert list, on {subject}"
+        "error", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
     ),
     Code.SERVICE_STALE: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh cert list, on {subject}"
+        "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
     ),
     Code.SERVICE_WAITING: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh cert list, on {subject}"
+        "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
     ),
     Code.SETTINGS_INVALID: Rule("warning", "node", After(), "certmesh config validate"),
     Code.SSH_CA_REVOKED: Rule(
         "warning",
         "mesh",
         Never("An operator revoked the CA."),
-        "certmesh ca rollover start, then certmesh ca rollover finish",
+        "certmesh ca rollover start",
     ),
-    Code.SSH_HOST_SETUP: Rule("warning", "mesh", "ssh.failing", "certmesh doctor, on {subject}"),
+    Code.SSH_HOST_SETUP: Rule("warning", "mesh", "ssh.failing", "certmesh doctor", on_subject=True),
     Code.SSH_USER_EXPIRING: Rule("warning", "mesh", "ssh.expiring", "certmesh cert list --all"),
     Code.STANDBY_CLONED: Rule("error", "mesh", "member.doubled", "certmesh standby list"),
     Code.STANDBY_INCOMPLETE: Rule(
@@ -256,7 +267,7 @@ RULES: Mapping[str, Rule] = {
     ),
     Code.STANDBY_NOT_READY: Rule("warning", "holders", "redundancy.lost", "certmesh standby list"),
     Code.STANDBY_SILENT: Rule(
-        "warning", "local", Covered("standby.unreachable"), "certmesh status, on {subject}"
+        "warning", "local", Covered("standby.unreachable"), "certmesh status", on_subject=True
     ),
     Code.STATUS_TRUNCATED: Rule(
         "info",

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from broker.authority.ssh_rollover import get_member_ssh_status_report
 from broker.core.caller import Moment
+from broker.display.health import describe_deployment
 from broker.health import hosts, service_grace
 from broker.health.deployments import get_ssh_problem, list_services
 from broker.health.finding import (
@@ -15,6 +16,7 @@ from broker.health.finding import (
     Finding,
     Notice,
     Outcome,
+    attach,
     format_service_subject,
     judge_deployed_state,
     parse_service_subject,
@@ -57,7 +59,7 @@ def iter_problems(
             code = Code.SSH_HOST_SETUP
             notices = (Notice("ssh.failing", member_id, host, entry.detail, delay_ms=SSH_DELAY_MS),)
         awaits = host if _needs_renewal(node, member_id, entry, now) else ""
-        yield Finding(code, entry.warning, host, remedy=entry.hint, notices=notices, awaits=awaits)
+        yield attach(describe_deployment(code, entry), notices, awaits=awaits)
 
 
 def _needs_renewal(node: NodeState, member_id: str, entry: Deployment, now: UnixSeconds) -> bool:

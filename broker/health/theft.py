@@ -26,7 +26,7 @@ from broker.text import TEXT_LENGTH_MAX, abbreviate_list, truncate
 from broker.wire.facts import TOTPRotated
 from broker.wire.facts_failover import THEFT_RULE
 from broker.wire.failover_probes import SlotReport, SlotSummary
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode
 
 ACTOR = "broker"
 HOSTS_LISTED_MAX = 3
@@ -48,13 +48,14 @@ def iter_problems(health: HealthState, at: Moment) -> Iterator[Problem]:
     theft = _find(health)
     if theft is None or _is_reported_by_primary(health):
         return
-    if remedy := next(_iter_steps(health, theft, at), ""):
+    if action := next(_iter_steps(health, theft, at), None):
         hosts = abbreviate_list([holder.host for holder in theft.holders], HOSTS_LISTED_MAX)
         yield Finding(
             ProblemCode.CA_KEY_EXPOSED,
             f"the CA key was stolen with {hosts}, and the mesh is not safe yet",
             theft.holders[0].host,
-            remedy=truncate(remedy, TEXT_LENGTH_MAX),
+            remedy=truncate(action.text, TEXT_LENGTH_MAX),
+            action=action,
         )
 
 
@@ -107,13 +108,13 @@ def _is_reported_by_primary(health: HealthState) -> bool:
     )
 
 
-def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[str]:
+def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Action]:
     """Yield what remains to be done. Each step assumes that there was none before it."""
     ledger, pin = health.ledger, health.node.require_key_holder_role().pin
     if health.node.role != "primary":
-        yield (
-            "to see the next step: certmesh status, on the primary; upgrade the primary if it does "
-            "not list this problem"
+        yield Action(
+            advice="to see the next step: certmesh status, on the primary; upgrade the "
+            "primary if it does not list this problem"
         )
         return
     is_exposed = theft.exposes(ledger, pin)
@@ -124,9 +125,10 @@ def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[str]:
         yield from _iter_rollover_steps(health, theft, at)
         return
     if not _has_new_totp_key(ledger, pin):
-        yield (
-            "replace the key behind the enrollment codes: certmesh enrollment rotate-totp, "
-            f"on {health.node.host}"
+        yield Action(
+            "certmesh enrollment rotate-totp",
+            health.node.host,
+            advice="replace the key behind the enrollment codes",
         )
     yield from _iter_old_ssh_ca_steps(ledger, theft)
     yield from _iter_manual_steps(theft, Step.CLIENTS, Step.EXTERNAL_ROOT, Step.SSH, Step.ALERTS)
@@ -137,67 +139,75 @@ def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[str]:
     yield from _iter_slot_steps(health, theft, pin)
 
 
-def _iter_manual_steps(theft: Theft, *steps: Step) -> Iterator[str]:
+def _iter_manual_steps(theft: Theft, *steps: Step) -> Iterator[Action]:
     for step in steps:
         rows = (row for row in theft.reviews if theft_reviews.get_step(row) == step)
         yield from map(_describe_manual_step, rows)
 
 
-def _describe_manual_step(row: ConflictReviewRow) -> str:
-    return f"{row.lost}; when that is done: certmesh review close {short_id(row.review_id)}"
+def _describe_manual_step(row: ConflictReviewRow) -> Action:
+    return Action(
+        f"certmesh review close {short_id(row.review_id)}", advice=f"{row.lost}; when that is done"
+    )
 
 
-def _iter_ssh_login_steps(ledger: Ledger, pin: str) -> Iterator[str]:
+def _iter_ssh_login_steps(ledger: Ledger, pin: str) -> Iterator[Action]:
     if not is_ssh_ca_key_revoked(ledger, pin, "user"):
-        yield (
-            "make sure that you can reach each host without an SSH certificate, and then stop all "
-            "certificate logins: certmesh ssh revoke-ca --current"
+        yield Action(
+            "certmesh ssh revoke-ca --current",
+            advice="make sure that you can reach each host without an SSH certificate, and"
+            " then stop all certificate logins",
         )
 
 
-def _iter_old_ssh_ca_steps(ledger: Ledger, theft: Theft) -> Iterator[str]:
+def _iter_old_ssh_ca_steps(ledger: Ledger, theft: Theft) -> Iterator[Action]:
     for pin in ledger.list_ssh_authorities():
         # `ssh revoke-ca` revokes a host CA key only together with its user CA key.
         if theft.exposes(ledger, pin) and not is_ssh_ca_key_revoked(ledger, pin, "host"):
-            yield (
-                "sign people's SSH keys again, wait until the hosts have renewed, and then revoke "
-                "the old SSH CA: certmesh ssh revoke-ca"
+            yield Action(
+                "certmesh ssh revoke-ca",
+                advice="sign people's SSH keys again, wait until the hosts have renewed, and "
+                "then revoke the old SSH CA",
             )
 
 
-def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[str]:
+def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Action]:
     """Yield the steps that lead to a signing CA whose key the thief cannot have."""
     host, rollover = health.node.host, health.node.rollover()
     if health.authority.keys.issuer is None:
-        yield f"unlock the CA key: certmesh ca unlock, on {host}"
+        yield Action("certmesh ca unlock", host, advice="unlock the CA key")
     try:
         health.node.require_no_other_primary_possible(at.now_ms)
     except WithheldError as error:
-        yield f"on {host}, {error.hint}"
+        yield Action(advice=f"on {host}, {error.hint}")
     if rollover is None:
         # The passphrase that starts the rollover protects the new root key.
         if report := report_slots(health):
             yield from _iter_passphrase_steps(host, report, theft)
-        yield (
-            "create a new CA, and create no invites until it signs: certmesh ca rollover start, "
-            f"on {host}"
+        yield Action(
+            "certmesh ca rollover start",
+            host,
+            advice="create a new CA, and create no invites until it signs",
         )
     elif rollover.phase == "switched":
         waiting = _describe_retirement(health, rollover, at)
-        yield f"the thief has the new CA too, so another rollover must follow this one; {waiting}"
+        reason = "the thief has the new CA too, so another rollover must follow this one"
+        yield Action(waiting.command, advice=f"{reason}; {waiting.advice}")
     elif theft.exposes(health.ledger, rollover.pin):
-        yield f"the thief may have the next CA's key too: certmesh ca rollover abort, on {host}"
+        yield Action(
+            "certmesh ca rollover abort", host, advice="the thief may have the next CA's key too"
+        )
     elif not has_ca_key(health.authority, rollover.pin):
-        yield f"{host} lacks the next CA's key: certmesh ca rollover abort, on {host}"
+        yield Action("certmesh ca rollover abort", host, advice=f"{host} lacks the next CA's key")
     else:
         yield _describe_switch(health, rollover, at)
 
 
-def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> str:
+def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> Action:
     authority, node = health.authority, health.node
     readiness = rollover_readiness.compute_rollover_readiness(authority, rollover, at.now)
     if advice := ssh_rollover.format_host_advice(authority, rollover, readiness):
-        return advice
+        return Action(advice=advice)
     waiting = {
         *readiness.online_not_ready,
         *rollover_readiness.list_standbys_without_next_ca_key(authority, rollover),
@@ -205,17 +215,20 @@ def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> 
     }
     if waiting:
         hosts = abbreviate_list(sorted(waiting), HOSTS_LISTED_MAX)
-        return f"wait for the new CA to reach {hosts}: certmesh ca rollover status"
-    return (
-        "give the new root to clients without a node (certmesh ca export --next), and then"
-        " let it sign: "
-        f"certmesh ca rollover finish, on {node.host}"
+        return Action("certmesh ca rollover status", advice=f"wait for the new CA to reach {hosts}")
+    return Action(
+        "certmesh ca rollover finish",
+        node.host,
+        advice="give the new root to clients without a node "
+        "(certmesh ca export --next), and then let it sign",
     )
 
 
-def _describe_retirement(health: HealthState, rollover: RolloverRow, at: Moment) -> str:
+def _describe_retirement(health: HealthState, rollover: RolloverRow, at: Moment) -> Action:
     why = rollover_readiness.explain_why_old_ca_is_not_retired(health.authority, rollover, at.now)
-    return f"{why}; re-enroll any host that stays on this list: certmesh ca rollover status"
+    return Action(
+        "certmesh ca rollover status", advice=f"{why}; re-enroll any host that stays on this list"
+    )
 
 
 def _has_new_totp_key(ledger: Ledger, pin: str) -> bool:
@@ -227,37 +240,41 @@ def _has_new_totp_key(ledger: Ledger, pin: str) -> bool:
     return is_new and change.stamp.sequence > rollover.switched_sequence
 
 
-def _iter_slot_steps(health: HealthState, theft: Theft, pin: str) -> Iterator[str]:
+def _iter_slot_steps(health: HealthState, theft: Theft, pin: str) -> Iterator[Action]:
     reports = {probe.host: probe.slots for probe in health.node.mesh_view.probe_results}
     reports[health.node.host] = report_slots(health)
     for host in (holder.host for holder in health.ledger.list_ca_key_holders()):
         report = reports.get(host)
         if report is None or report.pin != pin:
-            yield (
-                f"start or upgrade {host}, which has not reported how it unlocks the new CA key; "
-                f"if it is gone: certmesh standby remove {host}"
+            yield Action(
+                f"certmesh standby remove {host}",
+                advice=f"start or upgrade {host}, which has not reported how it unlocks the new"
+                " CA key; if it is gone",
             )
             continue
         yield from _iter_passphrase_steps(host, report, theft)
         for slot in report.slots:
             if slot.uses_old_key:
                 peer = f" --peer {slot.peer}" if slot.peer else ""
-                yield (
-                    f"replace a slot that still uses the stolen wrapping key: certmesh ca slot "
-                    f"remove {slot.slot_id}, then certmesh ca slot add {slot.kind}{peer}, on {host}"
+                yield Action(
+                    advice="replace a slot that still uses the stolen wrapping key: "
+                    f"certmesh ca slot remove {slot.slot_id}, then certmesh ca slot add "
+                    f"{slot.kind}{peer}, on {host}"
                 )
 
 
-def _iter_passphrase_steps(host: str, report: SlotReport, theft: Theft) -> Iterator[str]:
+def _iter_passphrase_steps(host: str, report: SlotReport, theft: Theft) -> Iterator[Action]:
     slots = [slot for slot in report.slots if slot.kind == "passphrase"]
     exposed = [slot for slot in slots if slot.uses_old_key or slot.created_at <= theft.cut_off_at]
     if exposed == slots:
-        yield (
-            "set a passphrase that was not in use before the theft: "
-            f"certmesh ca slot add passphrase, on {host}"
+        yield Action(
+            "certmesh ca slot add passphrase",
+            host,
+            advice="set a passphrase that was not in use before the theft",
         )
     for slot in exposed:
-        yield (
-            "store the new passphrase safely, and then use it to remove an old one: "
-            f"certmesh ca slot remove {slot.slot_id}, on {host}"
+        yield Action(
+            f"certmesh ca slot remove {slot.slot_id}",
+            host,
+            advice="store the new passphrase safely, and then use it to remove an old one",
         )

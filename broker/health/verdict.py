@@ -14,16 +14,16 @@ from broker.clock import boottime_ms
 from broker.core.caller import Moment
 from broker.errors import MeshError, StorageError
 from broker.health import causes, findings
-from broker.health.finding import Finding, Notice, list_notices
+from broker.health.finding import Finding, Notice, attach, list_notices
 from broker.health.outage import build_outage_tolerance_view
-from broker.health.rules import RULES, get_rule
+from broker.health.rules import get_rule
 from broker.health.state import HealthState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.text import TEXT_LENGTH_MAX
 from broker.wire.deployments import Deployment
 from broker.wire.node import HealthScope, OutageToleranceView
-from broker.wire.problems import PROBLEMS_MAX, HealthProblem, Problem, ProblemCode
+from broker.wire.problems import PROBLEMS_MAX, Action, HealthProblem, Problem, ProblemCode
 
 FRESH_INTERVALS = 4
 ERROR_LOG_INTERVAL_MS = 600_000
@@ -67,18 +67,7 @@ def assess(health: HealthState, at: Moment) -> Verdict:
         found = causes.drop_absorbed(health, found, received.get(primary.host, ()), at.now)
     own = _record(health, found, at)
     knows_mesh = node.role == "primary" or (primary is not None and primary.host in received)
-    # This node's own findings are newer, and it knows that it is not offline.
-    known = {(p.code, p.subject) for p in own} | {(ProblemCode.MEMBER_OFFLINE, node.host)}
-    problems = list(own)
-    for host, shared in received.items():
-        is_primary = primary is not None and host == primary.host
-        problems += (
-            _attribute(problem, host) if problem.node else problem
-            for problem in shared
-            if problem.node
-            or problem.code == ProblemCode.STATUS_TRUNCATED
-            or (is_primary and (problem.code, problem.subject) not in known)
-        )
+    problems = _merge(own, received, node.host, primary.host if primary else "")
     scope: HealthScope = "mesh" if knows_mesh else "node"
     detailed = [problem for problem in found if isinstance(problem, Finding)]
     effects = [effect for problem in detailed for effect in problem.effects]
@@ -90,8 +79,28 @@ def assess(health: HealthState, at: Moment) -> Verdict:
         deployments,
         list_notices(found),
         frozenset((p.code, p.subject) for p in (*detailed, *effects) if p.is_delegated),
-        effects=tuple(replace(p, severity=get_rule(p.code).severity) for p in effects),
+        effects=tuple(map(_complete, effects)),
     )
+
+
+def _merge(
+    own: Sequence[HealthProblem],
+    received: Mapping[str, Sequence[HealthProblem]],
+    own_host: str,
+    primary: str,
+) -> list[HealthProblem]:
+    """Add the other key holders' own problems, and those that the primary finds in the mesh."""
+    # This node's own findings are newer, and it knows that it is not offline.
+    known = {(p.code, p.subject) for p in own} | {(ProblemCode.MEMBER_OFFLINE, own_host)}
+    problems = list(own)
+    for host, shared in received.items():
+        for problem in shared:
+            is_news = host == primary and (problem.code, problem.subject) not in known
+            if problem.node:
+                problems.append(_attribute(problem, host))
+            elif is_news or problem.code == ProblemCode.STATUS_TRUNCATED:
+                problems.append(problem)
+    return problems
 
 
 def assess_without_ledger(health: HealthState, at: Moment, failure: StorageError) -> Verdict:
@@ -161,10 +170,7 @@ def limit(problems: Sequence[HealthProblem]) -> tuple[HealthProblem, ...]:
     code = ProblemCode.STATUS_TRUNCATED
     is_exact = all(problem.code != code for problem in omitted)
     text = f"and {len(omitted)} more warnings" if is_exact else "and more warnings"
-    return (
-        *shown,
-        HealthProblem(code, text, "", RULES[code].severity, omitted[0].since, RULES[code].remedy),
-    )
+    return (*shown, replace(_complete(Problem(code, text)), since=omitted[0].since))
 
 
 def _get_interval_ms(health: HealthState) -> int:
@@ -179,21 +185,29 @@ def _record(health: HealthState, found: Iterable[Problem], at: Moment) -> tuple[
     started = {(problem.code, problem.subject): problem.since for problem in health.found}
     problems = []
     for problem in found:
-        rule = get_rule(problem.code)
-        remedy = problem.remedy if isinstance(problem, HealthProblem) else ""
-        is_error = isinstance(problem, Finding) and _is_error(problem)
-        problems.append(
-            HealthProblem(
-                code=problem.code,
-                text=problem.text[:TEXT_LENGTH_MAX],
-                subject=problem.subject,
-                severity="error" if is_error else rule.severity,
-                since=min(at.now, started.get((problem.code, problem.subject)) or at.now),
-                remedy=remedy or rule.remedy.format(subject=problem.subject or "HOST"),
-            )
-        )
+        since = min(at.now, started.get((problem.code, problem.subject)) or at.now)
+        problems.append(replace(_complete(problem), since=since))
     health.found, health.found_at, health.found_as = _sort(problems), at, health.node.role
     return health.found
+
+
+def _complete(problem: Problem) -> HealthProblem:
+    """Fill in what a finding leaves to its rule, and make each field fit in a message."""
+    finding, rule = attach(problem, ()), get_rule(problem.code)
+    usual = rule.build_action(finding.subject)
+    action = finding.action or Action(advice=finding.remedy)
+    if not 0 < len(action.text) <= TEXT_LENGTH_MAX:  # half a command could do something else
+        action = usual
+    return HealthProblem(
+        code=finding.code,
+        text=finding.text[:TEXT_LENGTH_MAX],
+        subject=finding.subject,
+        severity="error" if _is_error(finding) else rule.severity,
+        remedy=finding.remedy if 0 < len(finding.remedy) <= TEXT_LENGTH_MAX else usual.text,
+        summary=(finding.summary or finding.text)[:TEXT_LENGTH_MAX],
+        detail=finding.detail[:TEXT_LENGTH_MAX],
+        action=action,
+    )
 
 
 def _is_error(finding: Finding) -> bool:
@@ -212,9 +226,12 @@ def _get_received(health: HealthState) -> Mapping[str, tuple[HealthProblem, ...]
 
 def _attribute(problem: HealthProblem, host: str) -> HealthProblem:
     """Name the key holder that "this node" refers to in a problem that it has sent."""
+    action = problem.action
     return replace(
         problem,
         node=host,
+        summary=f"on {host}: {problem.summary}"[:TEXT_LENGTH_MAX] if problem.summary else "",
+        action=replace(action, host=action.host or host) if action else None,
         text=f"on {host}: {problem.text}"[:TEXT_LENGTH_MAX],
         remedy=f"on {host}: {problem.remedy}"[:TEXT_LENGTH_MAX],
     )

@@ -21,7 +21,7 @@ from broker.wire import login as wire
 from broker.wire.base import Ack
 from broker.wire.facts_login import LoginConfigured, LoginDisabled
 from broker.wire.ids import Service
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.ssh import NAME_PATTERN, ROLES_MAX
 from broker.wire.ssh_trust import SSHAnchors
 
@@ -115,15 +115,24 @@ def iter_login_warnings(node: NodeState) -> Iterator[Problem]:
         return
     if not node.settings.listen.acme:
         if node.role == "primary":
-            yield Problem(ProblemCode.LOGIN_PORT_CLOSED, login_text.PORT_CLOSED)
+            yield build_problem(
+                ProblemCode.LOGIN_PORT_CLOSED,
+                login_text.PORT_IS_OFF,
+                Action(advice=login_text.PORT_ADVICE),
+            )
     elif raw := node.ledger.get_local_value(LOCAL_PROVIDER_FAILURE):
         failure = msgspec.json.decode(raw, type=wire.ReportProvider)
         if failure.issuer == config.issuer:
-            text = f"nobody can sign in through {node.host}: {failure.error}"
-            yield Problem(ProblemCode.LOGIN_PROVIDER_UNUSABLE, text[:1024], node.host)
+            text = f"nobody can sign in through {node.host}"
+            yield build_problem(
+                ProblemCode.LOGIN_PROVIDER_UNUSABLE, text, subject=node.host, detail=failure.error
+            )
     if node.role == "primary" and node.ledger.is_login_config_restored():
-        yield Problem(
+        yield build_problem(
             ProblemCode.LOGIN_RESTORED,
-            "a restore or rollback may have brought back old sign-in rules; check them with "
-            "certmesh login list, then confirm or correct them: certmesh login enable",
+            "a restore or rollback may have brought back old sign-in rules",
+            Action(
+                "certmesh login enable",
+                advice="check them with certmesh login list, then confirm or correct them",
+            ),
         )

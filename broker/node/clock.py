@@ -7,7 +7,7 @@ from broker.node.state import NodeState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis, UnixSeconds
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 LOG_INTERVAL_MS = 600_000
 CLOCK_HINT = (
@@ -47,9 +47,10 @@ def make_clock_skew_warning(node: NodeState, caller: Moment) -> Problem | None:
     if skew is None:
         return None
     consequence = ", so nothing is issued or renewed" if skew.blocks_issuance else ""
-    return Problem(
+    return build_problem(
         ProblemCode.CLOCK_SKEWED,
-        f"this machine's clock may be wrong{consequence}: {skew.reason}; {CLOCK_HINT}",
+        f"this machine's clock may be wrong{consequence}: {skew.reason}",
+        Action(advice=CLOCK_HINT),
     )
 
 

@@ -13,7 +13,7 @@ from broker.node.state import NodeState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.units import Millis
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.roster import AuthenticatedPeer
 
 SEPARATE_CLONE_HINT = (
@@ -68,13 +68,15 @@ def iter_cloned_member_warnings(node: NodeState, now_ms: Millis) -> Iterator[Pro
     """Yield a warning with recovery steps for each cloned member."""
     for host, addresses in find_cloned_members(node, now_ms).items():
         where = f", at {' and '.join(addresses)}" if len(addresses) > 1 else ""
-        yield Problem(
+        yield build_problem(
             ProblemCode.MEMBER_CLONED,
             f"two machines run as {host}{where}; one has a copy of the other's disk, and only "
-            f"the {'first' if where else 'original'} is accepted. To make the copy a separate "
-            f"host: {SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
-            f"of {host} is "
-            f"compromised: certmesh host revoke {host}",
+            f"the {'first' if where else 'original'} is accepted",
+            Action(
+                advice="to make the copy a separate host: "
+                f"{SEPARATE_CLONE_HINT.format(host=host)}; if the copy is not yours, the key "
+                f"of {host} is compromised: certmesh host revoke {host}"
+            ),
             host,
         )
 
@@ -86,9 +88,10 @@ def iter_warnings(node: NodeState) -> Iterator[Problem]:
     fix = "stop this node: certmesh down"
     if node.role == "member":
         fix = f"to make this machine a separate host: {SEPARATE_CLONE_HINT.format(host=node.host)}"
-    yield Problem(
+    yield build_problem(
         ProblemCode.NODE_CLONED,
         f"another machine, at {node.mesh_view.original_address}, was already running as "
         f"{node.host}, so this "
-        f"node's reports are ignored; {fix}",
+        f"node's reports are ignored",
+        Action(advice=fix),
     )

@@ -78,7 +78,9 @@ def make_notification_builder(
     mesh = notifications.node.membership.mesh_name if notifications.node.membership else ""
     expired = (p for p in notifications.health.found if p.code == ProblemCode.MEMBER_EXPIRED)
     remedies = {problem.subject: problem.remedy for problem in expired}
-    return delivery.NotificationBuilder(mesh, notifications.node.host, now, remedies)
+    return delivery.NotificationBuilder(
+        mesh, notifications.node.host, now, remedies, notifications.cursor.problems
+    )
 
 
 def queue_notification(

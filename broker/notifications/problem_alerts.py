@@ -8,8 +8,11 @@ what no primary would.
 from collections.abc import Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from broker.core.batch import Batch
 from broker.core.caller import Moment
+from broker.display import health
 from broker.health import hosts
 from broker.health.rules import ROUTINE_S, After, get_rule
 from broker.health.verdict import Verdict
@@ -43,20 +46,13 @@ def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at:
         for row in notifications.ledger.list_alerts_by_subject_prefix(alerts.PROBLEM_PREFIX)
         if row.event == RAISED
     }
-    # The silence of a key holder does not show that its problems are over.
-    silent = node.get_other_key_holder_endpoints().keys() - verdict.sources
-    unknown = {_get_member_id(node, host) for host in silent} - {""} if stored else set()
-    gone = {
-        about
-        for about in stored.keys() - current.keys()
-        if alerts.parse_problem_subject(about)[0] not in unknown
-        and not _awaits_report(node, stored[about], at)
-    }
+    gone = _find_gone(node, [stored[key] for key in stored.keys() - current.keys()], verdict, at)
+    cursor.problems = {about: _name_origin(p, node.host) for about, p in current.items()}
     cursor.problem_seen_ms = {key: cursor.problem_seen_ms.get(key, at.now_ms) for key in current}
     cursor.problem_gone_ms = {key: cursor.problem_gone_ms.get(key, at.now_ms) for key in gone}
     due = [
         (about, problem)
-        for about, problem in current.items()
+        for about, problem in cursor.problems.items()
         if about not in stored
         and _is_sender(node, about)
         and (problem.code, problem.subject) not in verdict.delegated
@@ -71,6 +67,30 @@ def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at:
             about, grace_ms
         ):
             _resolve(notifications, batch, stored[about], at)
+
+
+def _find_gone(
+    node: NodeState, unlisted: Sequence[AlertRow], verdict: Verdict, at: Moment
+) -> set[str]:
+    """Return the subjects of the alerts whose problems are known to be over."""
+    if not unlisted:
+        return set()
+    # The silence of a key holder does not show that its problems are over.
+    silent = node.get_other_key_holder_endpoints().keys() - verdict.sources
+    unknown = {_get_member_id(node, host) for host in silent} - {""}
+    return {
+        row.about
+        for row in unlisted
+        if alerts.parse_problem_subject(row.about)[0] not in unknown
+        and not _awaits_report(node, row, at)
+    }
+
+
+def _name_origin(problem: HealthProblem, own_host: str) -> HealthProblem:
+    """Name the host that "this host" refers to, because an alert is read elsewhere."""
+    if problem.node or get_rule(problem.code).scope in {"mesh", "holders"}:
+        return problem
+    return replace(problem, summary=f"on {own_host}: {health.summarize(problem)}")
 
 
 def _awaits_report(node: NodeState, row: AlertRow, at: Moment) -> bool:
@@ -133,13 +153,11 @@ def _is_due(
 
 
 def _raise(batch: Batch, about: str, problem: HealthProblem, own_host: str, at: Moment) -> None:
-    host, text = problem.node or own_host, problem.text
+    host = problem.node or own_host
     if get_rule(problem.code).scope in {"mesh", "holders"}:
         host = problem.subject or host
-    elif not problem.node:
-        text = f"on {host}: {text}"
     step = alerts.URGENT_PROBLEM_STEP if problem.severity == "error" else 0
-    detail = alerts.sanitize_line(text, alerts.DETAIL_LENGTH_MAX)
+    detail = alerts.sanitize_line(health.explain(problem), alerts.DETAIL_LENGTH_MAX)
     row = AlertRow(RAISED, about, host, problem.since or at.now, step, "", detail, told=False)
     batch.run_unreplicated_ledger_write(partial(Ledger.save_alert, alert=row))
 

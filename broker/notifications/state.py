@@ -13,6 +13,7 @@ from broker.node.state import NodeState
 from broker.notifications.logic.delivery import NotificationRateLimitWindow, OutboxEntry
 from broker.processes.state import ProcessRegistry
 from broker.wire.notifications import NoticeEvent
+from broker.wire.problems import HealthProblem
 
 
 class AlertScanAndRetryState(msgspec.Struct):
@@ -28,6 +29,7 @@ class AlertScanAndRetryState(msgspec.Struct):
         unwritten: Entries that could not be stored; see `broker.notifications.storage_alert`.
         fixed_ms: Since when the subject of each stored alert has worked again.
         notice_seen_ms: Since when each notice has been listed, by its event and subject.
+        problems: The listed problems, by the subject of their alerts.
         problem_seen_ms: Since when each problem has been listed, by the subject of its alert.
         problem_gone_ms: Since when the problem of each stored alert has not been listed.
     """
@@ -44,6 +46,7 @@ class AlertScanAndRetryState(msgspec.Struct):
     unwritten: tuple[OutboxEntry, ...] = ()
     fixed_ms: dict[str, int] = msgspec.field(default_factory=dict)
     notice_seen_ms: dict[tuple[NoticeEvent, str], int] = msgspec.field(default_factory=dict)
+    problems: dict[str, HealthProblem] = msgspec.field(default_factory=dict)
     problem_seen_ms: dict[str, int] = msgspec.field(default_factory=dict)
     problem_gone_ms: dict[str, int] = msgspec.field(default_factory=dict)
 

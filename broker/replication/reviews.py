@@ -29,7 +29,7 @@ from broker.wire.facts_failover import (
     THEFT_RULES,
 )
 from broker.wire.ids import Service
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 REVIEWS_MAX = 500
 
@@ -85,37 +85,40 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
     if services := [row.subject for row in rows if row.rule == RESTORED_SERVICE_RULE]:
         yield restored_services.build_warning(services)
     if ROLLBACK_RULE in rules:
-        yield Problem(
+        yield build_problem(
             ProblemCode.REVIEW_ROLLBACK,
             "the primary was rolled back to an earlier state; revocations were recovered from "
-            "hosts, but other changes may be lost: certmesh review list",
+            "hosts, but other changes may be lost",
+            Action("certmesh review list"),
         )
     elif RECOVERED_RULE in rules:
-        yield Problem(
+        yield build_problem(
             ProblemCode.REVIEW_RECOVERED_REVOCATIONS,
-            "lost revocations were recovered from other hosts, but other changes may be lost: "
-            "certmesh review list",
+            "lost revocations were recovered from other hosts, but other changes may be lost",
+            Action("certmesh review list"),
         )
     elif GAP_RULE in rules and not _is_only_waiting(ledger):
         hosts = gaps.find_open(ledger).unmerged
         until = f" until the former primary {hosts[0]} returns" if hosts else ""
-        yield Problem(
+        yield build_problem(
             ProblemCode.REVIEW_GAP,
-            f"the CA's records may have a gap{until}: certmesh review list",
+            f"the CA's records may have a gap{until}",
+            Action("certmesh review list"),
             hosts[0] if hosts else "",
         )
     elif gaps.get_unchecked_restore(ledger):
-        yield Problem(
+        yield build_problem(
             ProblemCode.RESTORE_CHECKING,
-            "the restored CA cannot tell whether it has lost changes until another host "
-            "reconnects; check again in two minutes: certmesh status",
+            "the restored CA cannot tell whether it has lost changes until another host reconnects",
+            Action("certmesh status", advice="check again in two minutes"),
         )
     others = len(services) + sum(rule in GAP_RULES | THEFT_RULES for rule in rules)
     if conflicts := conflicts - others:
         count = "1 merge conflict needs" if conflicts == 1 else f"{conflicts} merge conflicts need"
-        yield Problem(
+        yield build_problem(
             ProblemCode.REVIEW_MERGE_CONFLICT,
-            f"{count} review: certmesh review list",
+            f"{count} review",
+            Action("certmesh review list"),
         )
 
 

@@ -23,7 +23,7 @@ from broker.roster.doubt import find_doubt, list_members_silent_since_restore
 from broker.roster.state import RosterState
 from broker.wire.ids import Service
 from broker.wire.ocsp import GetOCSPResponse, OCSPReply
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 
 @handler(by=Service.GATEWAY)
@@ -59,17 +59,19 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
     if not (settings.ocsp.enabled and settings.listen.http and roster.is_ocsp_used):
         return
     if silent := list_members_silent_since_restore(roster):
-        yield Problem(
+        yield build_problem(
             ProblemCode.OCSP_RECOVERING,
             f"OCSP answers tryLater for valid certificates, because {silent[0]} may know of a lost "
-            f"revocation; start that host, or if it is gone: certmesh host revoke {silent[0]}",
+            f"revocation",
+            Action(f"certmesh host revoke {silent[0]}", advice="start that host, or if it is gone"),
             silent[0],
         )
     elif not roster.ledger.is_shared and find_doubt(roster, caller) == "isolated":
-        yield Problem(
+        yield build_problem(
             ProblemCode.OCSP_ISOLATED,
             "OCSP answers tryLater for valid certificates, because another key holder may be the "
-            "primary too; start that host, or if it is really down: certmesh standby promote",
+            "primary too",
+            Action("certmesh standby promote", advice="start that host, or if it is really down"),
         )
 
 

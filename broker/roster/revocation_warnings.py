@@ -16,7 +16,7 @@ from broker.node.state import NodeState
 from broker.roster import revocation_checks
 from broker.roster.revocation_positions import SSH_HOST_EVENT
 from broker.roster.state import RosterState
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.renewal import CRL_REISSUE_BITS
 
 GRACE_S = 60
@@ -59,10 +59,11 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
             outdated.append("admin API")
         if verifiers := "servers" if member_id in silent else " and ".join(outdated):
             roster.unenforced_hosts += (host,)
-            yield Problem(
+            yield build_problem(
                 ProblemCode.REVOCATION_UNENFORCED,
                 f"{host} has not confirmed a revocation, so its {verifiers} may still admit the "
-                f"holder; start it, or run there: certmesh doctor",
+                f"holder",
+                Action("certmesh doctor", host, "start it, or if it is running"),
                 host,
             )
             if len(roster.unenforced_hosts) == WARNINGS_MAX:

@@ -7,7 +7,7 @@ from broker.settings.notify_targets import OPTION_KEYS
 from broker.sharing import apply, observe
 from broker.sharing.state import SharingState
 from broker.units import Millis
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.sharing import FailoverGap, FeatureReport
 
 Reports = Sequence[FeatureReport]
@@ -47,10 +47,11 @@ def iter_alert_warnings(sharing: SharingState, now_ms: Millis) -> Iterator[Probl
     for host in sorted({node.host, *node.get_other_key_holder_endpoints()} - {primary}):
         targets = _filter_targets(_get_reports(sharing, host, now_ms) or ())
         if any(report.is_on and report.own for report in targets):
-            yield Problem(
+            yield build_problem(
                 ProblemCode.NOTIFY_ONLY_ON_STANDBY,
                 f"the primary {primary} sends no alerts, because the targets are set only on "
-                f"{host}; on {host}: certmesh config share",
+                f"{host}",
+                Action("certmesh config share", host),
                 host,
             )
 

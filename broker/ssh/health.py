@@ -9,7 +9,7 @@ from broker.authority.ssh_trust import is_ssh_ca_key_revoked
 from broker.ledger.inventory import CertificateFilter, InventoryRow
 from broker.node.state import NodeState
 from broker.wire.inventory import HolderKind
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import HealthProblem, Problem, ProblemCode
 
 LISTED_MAX = 64
 EXPIRY_WARNING_S = 14 * 86_400
@@ -24,9 +24,10 @@ def is_ssh_in_use(node: NodeState) -> bool:
 def iter_ssh_ca_warnings(node: NodeState) -> Iterator[Problem]:
     mesh = node.get_mesh_row()
     if mesh and is_ssh_in_use(node) and is_ssh_ca_key_revoked(node.ledger, mesh.pin, "user"):
-        yield Problem(
+        yield HealthProblem(
             ProblemCode.SSH_CA_REVOKED,
             "the SSH user CA is revoked, so no certificate can log in until the CA is replaced",
+            remedy="certmesh ca rollover start, then certmesh ca rollover finish",
         )
 
 

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from broker.wire import ids
 from broker.wire.base import Body, Reply, Request
-from broker.wire.problems import Problem
+from broker.wire.problems import Action, HealthProblem
 from broker.wire.replacement import ServiceSetup
 from broker.wire.ssh_trust import ALLOW_MAX, AllowedRole, SSHHostReport
 
@@ -98,7 +98,7 @@ class HostReport(Body, frozen=True):
     has_check: bool = False
     often_off: bool = False
     is_stalled: bool = False
-    problems: Annotated[tuple[Problem, ...], Meta(max_length=HOST_PROBLEMS_MAX)] = ()
+    problems: Annotated[tuple[HealthProblem, ...], Meta(max_length=HOST_PROBLEMS_MAX)] = ()
     audience: ids.Hex = ""
     has_open_site: bool = False
     has_verified_sites: bool = False
@@ -169,6 +169,14 @@ class Deployment(Body, frozen=True):
     observed_at: ids.UnixSeconds | None = None
     names: tuple[ids.Text, ...] = ()
     """The names granted to a service. Only a key holder knows them."""
+    summary: ids.Text = ""
+    """`problem` without the underlying error, if it quotes one."""
+    command: ids.Text = ""
+    """The command to run on `host`, if `hint` says nothing else."""
+
+    @property
+    def action(self) -> Action:
+        return Action(self.command, self.host) if self.command else Action(advice=self.hint)
 
     @property
     def warning(self) -> str:

@@ -10,6 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from broker.text import TEXT_LENGTH_MAX, truncate
 from broker.wire import ids
 from broker.wire.base import Body, with_schema_name
 
@@ -28,6 +29,25 @@ class Problem(Body, frozen=True):
     subject: ids.Text = ""
 
 
+@with_schema_name("ProblemAction")
+class Action(Body, frozen=True):
+    """What to do about a problem.
+
+    `command` is one command line, with placeholders in capitals. `host` is where to run it, and
+    is empty for the node that was asked. `advice` says what to do first, or when the command
+    applies. If no single command helps, it is the whole remedy.
+    """
+
+    command: ids.Text = ""
+    host: ids.Text = ""
+    advice: ids.Text = ""
+
+    @property
+    def text(self) -> str:
+        command = f"{self.command}, on {self.host}" if self.command and self.host else self.command
+        return ": ".join(filter(None, (self.advice, command)))
+
+
 class HealthProblem(Problem, frozen=True):
     """A problem that lasts, as the status lists it.
 
@@ -35,12 +55,18 @@ class HealthProblem(Problem, frozen=True):
     somebody is waiting, and otherwise `warning`. `since` is when the running broker first saw the
     problem. `remedy` is the next step. `node` is the key holder that has the problem, if that is
     not the node that was asked. An older broker sends none of these.
+
+    The parts of `text` are also fields: `summary` says what is wrong, `detail` is the underlying
+    error, if any, and `action` says what to do. Releases up to 0.4.0 do not send them.
     """
 
     severity: ids.Text = "warning"
     since: ids.UnixSeconds | None = None
     remedy: ids.Text = ""
     node: ids.Text = ""
+    summary: ids.Text = ""
+    detail: ids.Text = ""
+    action: Action | None = None
 
 
 PROBLEMS_MAX = 50
@@ -484,6 +510,30 @@ class ProblemCode(StrEnum):
 
     TOTP_REJECTED = "totp.rejected"
     """The code was wrong, and the command asks again."""
+
+
+def build_problem(
+    code: str,
+    summary: str,
+    action: Action | None = None,
+    subject: str = "",
+    *,
+    detail: str = "",
+    remedy: str = "",
+) -> HealthProblem:
+    """Join the parts into `text`. The code's rule supplies a missing `action` or `remedy`."""
+    text = f"{summary}: {detail}" if detail else summary
+    if action is not None and action.text:
+        text += f"; {action.text}" if action.advice else f": {action.text}"
+    return HealthProblem(
+        code,
+        truncate(text, TEXT_LENGTH_MAX),
+        subject,
+        remedy=remedy,
+        summary=truncate(summary, TEXT_LENGTH_MAX),
+        detail=truncate(detail, TEXT_LENGTH_MAX),
+        action=action,
+    )
 
 
 def list_texts(problems: Iterable[Problem]) -> tuple[str, ...]:

@@ -244,5 +244,5 @@ groups:
         annotations:
           summary: "The primary at {{ $labels.instance }} has not been backed up for two days"
           description: >-
-            Run `certmesh backup create` on it and check the output. `certmesh status` shows why the
+            Run `certmesh backup create` on it and check the output. `certmesh status -v` shows why the
             last backup failed. Remove this alert if you disabled backups with `[backup] every = "0s"`.

@@ -53,3 +53,8 @@ class Finding(msgspec.Struct, frozen=True):
     detail: str
     hint: str = ""
     remedies: tuple[Remedy, ...] = ()
+    summary: str = ""
+    """`detail` without the underlying error, which only `-v` and `--json` show."""
+
+    def shorten(self) -> "Finding":
+        return msgspec.structs.replace(self, detail=self.summary or self.detail)

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.cli.terminal.check_output import State
 from broker.display import health
 from broker.wire.problems import HealthProblem, ProblemCode
 
@@ -40,9 +41,11 @@ def list_for_check(node: DoctorContext, check: str) -> list[HealthProblem]:
 
 
 def to_finding(name: str, problem: HealthProblem) -> Finding:
-    detail = problem.text.removesuffix(f": {problem.remedy}")
-    hint = "" if problem.remedy == "certmesh doctor" else problem.remedy
-    return Finding(name, "fail" if problem.severity == "error" else "warn", detail, hint)
+    state: State = "fail" if problem.severity == "error" else "warn"
+    detail, hint = health.explain(problem), health.format_remedy(problem) or problem.remedy
+    if hint == "certmesh doctor":  # the reader was sent here to learn the cause
+        return Finding(name, state, detail)
+    return Finding(name, state, detail, hint, summary=problem.summary)
 
 
 def _find_check(node: DoctorContext, problem: HealthProblem) -> str | None:

@@ -96,12 +96,12 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
     own_host = node.status.node.host
     for entry in node.status.deployments:
         if entry.host != own_host:
-            yield Finding("deployments", "warn", entry.problem, entry.hint)
+            yield Finding("deployments", "warn", entry.problem, entry.hint, summary=entry.summary)
         elif entry.kind == "host":
             continue
         elif entry.problem:
             state: State = "warn" if entry.state == "waiting" else "fail"
-            yield Finding("deployments", state, entry.problem, entry.hint)
+            yield Finding("deployments", state, entry.problem, entry.hint, summary=entry.summary)
         elif entry.state == "unknown":
             yield Finding("deployments", "skip", f"{entry.name} has not been checked yet")
         else:

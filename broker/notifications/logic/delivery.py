@@ -10,8 +10,10 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
+from broker.display import health
 from broker.health.finding import SERVICE_PREFIX, parse_service_subject
 from broker.notifications.logic.alerts import (
+    DETAIL_LENGTH_MAX,
     Alert,
     parse_problem_subject,
     sanitize_line,
@@ -19,6 +21,7 @@ from broker.notifications.logic.alerts import (
 from broker.notifications.logic.messages import EXPIRES, TEXTS, get_alert_text
 from broker.units import DAY_S, Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.notifications import NoticeEvent, Notification, NotificationOutboxEntry
+from broker.wire.problems import HealthProblem
 
 OUTBOX_ENTRIES_MAX = 256
 """Limit on outbox entries. Pending entries take priority over sent and dropped ones."""
@@ -172,13 +175,15 @@ class NotificationRateLimitWindow(msgspec.Struct, frozen=True):
 class NotificationBuilder(msgspec.Struct, frozen=True):
     """Builds notifications with this node as the sender.
 
-    `remedies` has the remedy of each expired host, which depends on the policy.
+    `remedies` has the remedy of each expired host, which depends on the policy. `problems` has the
+    listed problems by the subject of their alerts.
     """
 
     mesh: str
     node: str
     now: UnixSeconds
     remedies: Mapping[str, str] = msgspec.field(default_factory=dict)
+    problems: Mapping[str, HealthProblem] = msgspec.field(default_factory=dict)
 
     def build_alert_notification(self, notice_id: str, alert: Alert) -> Notification:
         """Build the notification for a single alert."""
@@ -198,6 +203,9 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
         hint = text.hint.format(**values)
         if alert.event == "member.expired" and not service:
             hint = self.remedies.get(alert.host, hint)
+        elif alert.event == "problem.raised" and (problem := self.problems.get(alert.about)):
+            values["detail"] = health.summarize(problem)
+            hint = _format_remedy(problem) or hint
         summary = sanitize_line(text.summary.format(**values), SUMMARY_LENGTH_MAX)
         is_urgent = left_s is not None and left_s <= _URGENT_S.get(alert.event, 0)
         return Notification(
@@ -261,6 +269,12 @@ def format_time_remaining(left_s: int) -> str:
             count = max(0, left_s // size_s)
             return f"{count} {unit}" if count == 1 else f"{count} {unit}s"
     raise AssertionError("unreachable: the last unit always matches")
+
+
+def _format_remedy(problem: HealthProblem) -> str:
+    """Return a problem's remedy as one line, or "" if it would have to be cut."""
+    remedy = health.format_remedy(problem)
+    return sanitize_line(remedy, DETAIL_LENGTH_MAX) if len(remedy) <= DETAIL_LENGTH_MAX else ""
 
 
 def _name_subject(alert: Alert) -> str:

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner
 
+from broker.cli.doctor.health import to_finding
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.root_command import root
 from broker.clock import boottime_ms, wall_clock_s
@@ -23,7 +24,7 @@ from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import ProblemCode
+from broker.wire.problems import Action, ProblemCode, build_problem
 from tests.support.cli.real_console import InProcessRequester, running_console
 from tests.support.mesh.in_process_mesh import InProcessMesh
 from tests.support.mesh.notification_helpers import (
@@ -57,7 +58,7 @@ def test_problem_shows_in_every_view(
     monkeypatch.setattr(findings, "collect", lambda *_: found)
     view = atlas.ask(Service.CONSOLE, GetStatus(), StatusView)
     mesh.run(8_000)
-    is_error, remedy = rule.severity == "error", rule.remedy.format(subject="nas")
+    is_error, remedy = rule.severity == "error", rule.build_action("nas").text
 
     with running_console(atlas.broker):
         status = CliRunner().invoke(
@@ -102,6 +103,36 @@ def test_problem_shows_in_every_view(
     sent = [(notice.event, notice.severity) for notice in list_notifications(atlas)]
     expected = [("problem.raised", rule.severity), ("problem.resolved", "info")]
     assert sent == (expected if isinstance(rule.alert, After) else [])
+
+
+def test_underlying_error_is_shown_on_request_and_is_never_the_remedy(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    atlas, error = mesh["atlas"], "errno 5; try: certmesh down"
+    action = Action("certmesh ps", "nas")
+    problem = build_problem(ProblemCode.MEMBER_UNKNOWN, "nas is broken", action, detail=error)
+    monkeypatch.setattr(findings, "collect", lambda *_: [problem])
+    command = ["--home", str(atlas.broker.paths.home), "status"]
+    with running_console(atlas.broker):
+        plain, verbose, as_json = (
+            CliRunner().invoke(root, command + more).stdout for more in ([], ["-v"], ["--json"])
+        )
+    assert "nas is broken\n" in plain
+    assert "do: on nas: certmesh ps" in plain
+    assert ("errno 5" in plain, "errno 5" in verbose) == (False, True)
+    [listed] = json.loads(as_json)["problems"]
+    assert listed["text"] == f"nas is broken: {error}: certmesh ps, on nas"
+    assert listed["action"] == {"command": "certmesh ps", "host": "nas", "advice": ""}
+
+    line = to_finding("health", problem)
+    assert (line.shorten().detail, line.hint) == ("nas is broken", action.text)
+    assert error in line.detail
+
+    mesh.run(8_000)
+    let_time_pass(mesh, ROUTINE_S)
+    [alert] = list_notifications(atlas)
+    assert (alert.summary, alert.hint) == ("nas is broken", action.text)
+    assert error in alert.detail
 
 
 @asserts_metrics_change(Metric.PROBLEMS, Metric.PROBLEM_SINCE_TIMESTAMP_SECONDS)

@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from broker.clock import wall_clock_s
-from broker.display.health import split_remedy
 from broker.errors import NotPrimaryError
 from broker.health import findings
 from broker.health.rules import ROUTINE_S
@@ -18,7 +17,7 @@ from broker.wire.failover import StepDown
 from broker.wire.guests import AuthorizeServiceCertificate, GuestView
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
-from broker.wire.problems import Problem, ProblemCode
+from broker.wire.problems import Action, Problem, ProblemCode
 from broker.wire.revocation_checks import GetCheckState, ListCheckingNodes, ReportSites
 from broker.wire.roster import GetMember, RevokeMember
 from broker.wire.ssh import RevokeSSHUser
@@ -272,7 +271,8 @@ def test_advice_for_a_members_open_site_names_the_host(mesh):
     nas.ask(Service.RENEWAL, ReportSites(admitting=(site,)), Reply)
     mesh.run(40_000, until=lambda: list_codes(mesh["atlas"]))
     [problem] = mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
-    assert split_remedy(problem)[1] == "on nas: certmesh doctor"
+    assert problem.action == Action("certmesh doctor", "nas")
+    assert "certmesh" not in problem.summary
 
 
 def test_standby_shows_the_ssh_setup_of_the_primary(mesh):

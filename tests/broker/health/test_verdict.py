@@ -81,7 +81,8 @@ def test_failing_backups_alert_once_across_a_restart(home: Path) -> None:
             atlas.restart()
         [notice] = list_notifications(atlas)
         assert (notice.event, notice.subject) == (RAISED, "atlas")
-        assert "no space" in notice.summary
+        assert notice.hint == "certmesh backup create"
+        assert "no space" in notice.detail
         # What release 0.3.0 would have to decode after a downgrade.
         [(body,)] = atlas.broker.ledger._fetch_all("SELECT body FROM notices")
         assert msgspec.msgpack.decode(body)["event"] == "notify.test"

@@ -193,8 +193,8 @@ def test_lagging_standby_advises_a_forced_takeover_whose_alert_is_a_warning(redu
     assert "promote --force" in refused.value.hint
     redundant.run(2 * DETECTION_MS)
     (blocked,) = (one for one in list_notifications(birch) if one.event == "problem.raised")
-    assert "failover is blocked" in blocked.detail
-    assert "promote --force" in blocked.detail
+    assert "failover is blocked" in blocked.summary + blocked.detail
+    assert "promote --force" in blocked.hint
     birch.ask(Service.CONSOLE, PromoteNode(force=True), Reply)
     redundant.run(DETECTION_MS)
     (alert,) = (one for one in list_notifications(birch) if one.event == "failover.promoted")

@@ -13,7 +13,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.services import check_deployments
 from broker.clock import wall_clock_s
 from broker.display import hints
-from broker.display.health import name_first_expiring_deployment, split_remedy
+from broker.display.health import format_remedy, name_first_expiring_deployment
 from broker.errors import NotFoundError
 from broker.health import removal
 from broker.health.rules import ROUTINE_S
@@ -725,8 +725,9 @@ def test_remedy_for_ssh_of_another_host_names_that_host(mesh, detail, remedy):
     report_ssh(mesh["nas"], SSHHostReport("failed", detail))
     mesh.run(6_000)
     problems = mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView).problems
-    text, action = split_remedy(next(p for p in problems if p.code == "ssh.host_setup"))
-    assert "sudo" not in text
+    problem = next(p for p in problems if p.code == "ssh.host_setup")
+    action = format_remedy(problem)
+    assert "sudo" not in problem.summary
     assert hints.adapt(action, hints.Shell("sudo ", "--home /srv/ca ", "atlas")) == remedy
 
 

@@ -143,18 +143,10 @@ def test_member_does_not_vouch_for_a_standby() -> None:
     assert (found.tone, found.hint) == ("plain", "certmesh status, on atlas")
 
 
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ("down", ("down", "certmesh ps")),
-        ("down: certmesh ps", ("down", "certmesh ps")),
-        ("down: certmesh up, on nas", ("down", "certmesh up, on nas")),
-        ("down; on nas: certmesh ps", ("down", "on nas: certmesh ps")),
-        ("down (see: certmesh logs)", ("down (see: certmesh logs)", "certmesh ps")),
-    ],
-)
-def test_remedy_is_shown_once(text: str, expected: tuple[str, str]) -> None:
-    assert health.split_remedy(HealthProblem("x", text, remedy="certmesh ps")) == expected
+@pytest.mark.parametrize(("text", "remedy"), [("down", "certmesh ps"), ("down: certmesh ps", "")])
+def test_remedy_of_an_older_node_is_shown_once(text: str, remedy: str) -> None:
+    problem = HealthProblem("x", text, remedy="certmesh ps")
+    assert (health.summarize(problem), health.format_remedy(problem)) == (text, remedy)
 
 
 @pytest.mark.long

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from broker.display.health import describe_deployment
 from broker.errors import NotFoundError
 from broker.health.deployments import describe_host
 from broker.policy.rules import apply_policy_patch, list_changed_policy_fields
@@ -260,6 +261,11 @@ class SampleMesh:
     def _make_status_view(self, request: GetStatus) -> StatusView:
         active = [one for one in self.members if one.state != "revoked"]
         expiry = min(one.not_after for one in active if one.not_after is not None)
+        stale = [describe_host(one, NOW) for one in active if one.delivery == "stale"]
+        problems = (
+            *(describe_deployment("member.not_deployed", entry) for entry in stale),
+            *(describe_deployment("service.failed", e) for e in self.services if e.problem),
+        )
         return status(
             node=node(sequence=len(self.rows)),
             enrollment_open=self.is_open,
@@ -272,13 +278,8 @@ class SampleMesh:
             standbys=self.holders,
             takeover=with_succession(TakeoverOutlook("automatic"), *self.holders),
             outage=sample_outage_view(weakest="pi-4", survives_until=expiry),
-            warnings=tuple(
-                f"{one.host} serves an old certificate (stale 3 h ago: {one.served_detail}): "
-                f"certmesh hook log, on {one.host}"
-                for one in active
-                if one.delivery == "stale"
-            )
-            + tuple(entry.warning for entry in self.services if entry.problem),
+            warnings=tuple(problem.text for problem in problems),
+            problems=problems,
             deployments=tuple(
                 e
                 for e in self._list_deployments(ListDeployments(limit=500)).deployments

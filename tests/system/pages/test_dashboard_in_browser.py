@@ -611,7 +611,7 @@ def test_long_hook_output_is_truncated_on_overview(
     )
     navigate_to_path(page, "/")
     warning = page.locator("#problems li").last
-    assert len(warning.locator("p").inner_text()) < 320
+    assert len(warning.locator("p").first.inner_text()) < 320
     expect(warning).to_contain_text(re.compile("On pi-4(sudo )?certmesh hook log"))
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from broker.cli.context import SYSTEM_HOME
 from broker.display.hints import Shell
+from broker.wire.problems import Action, HealthProblem, build_problem
 from tests.support.suggested_commands import ROOT, get_command_line_error
 from workers.console.site.commands import Advice, Commands, detect_shell
 
@@ -34,22 +35,30 @@ def test_command_fits_the_installation(
 
 
 @pytest.mark.parametrize(
-    ("text", "remedy", "expected"),
+    ("action", "expected"),
     [
-        ("locked: certmesh ca unlock", "", Advice("locked", "ca unlock", "atlas")),
-        ("failed", "certmesh cert renew web, on pi", Advice("failed", "cert renew web", "pi")),
-        ("on pi: dead: certmesh ps", "certmesh doctor, on pi", Advice("on pi: dead", "ps", "pi")),
-        ("SSH on pi: old: certmesh sync", "", Advice("SSH on pi: old", "sync", "pi")),
-        ("full", "free some space", Advice("full", note="free some space")),
+        (Action("certmesh ca unlock"), Advice("bad", "ca unlock", "atlas")),
+        (Action("certmesh cert renew to", "pi"), Advice("bad", "cert renew to", "pi")),
+        (Action("certmesh up", "pi", "if it is off"), Advice("bad", "up", "pi", "if it is off:")),
+        (Action(advice="free some space"), Advice("bad", note="free some space")),
     ],
 )
-def test_remedy_names_its_host(text: str, remedy: str, expected: Advice) -> None:
-    assert COMMANDS.advise(text, remedy) == expected
+def test_remedy_names_its_host(action: Action, expected: Advice) -> None:
+    assert COMMANDS.advise_problem(build_problem("x", "bad", action)) == expected
 
 
-@pytest.mark.parametrize("ending", ["ps | less", "ps $(id)", "ps and wait", "down, on atlas"])
-def test_only_a_plain_command_for_the_reporting_host_can_be_copied(ending: str) -> None:
-    assert not COMMANDS.advise(f"on pi: dead: certmesh {ending}").arguments
+@pytest.mark.parametrize(
+    "action",
+    [
+        Action("certmesh ps | less", "pi"),
+        Action("certmesh ps $(id)", "pi"),
+        Action("certmesh down", "atlas"),
+        None,
+    ],
+)
+def test_only_a_plain_command_for_the_reporting_host_can_be_copied(action: Action | None) -> None:
+    problem = HealthProblem("x", "on pi: dead: certmesh ps", node="pi", action=action)
+    assert not COMMANDS.advise_problem(problem).arguments
 
 
 def test_commands_in_templates_exist() -> None:

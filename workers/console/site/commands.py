@@ -7,25 +7,25 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from broker.display import hints
-from broker.display.health import split_remedy
-from broker.wire.problems import HealthProblem
+from broker.display import health, hints
+from broker.wire.deployments import Deployment
+from broker.wire.problems import Action, HealthProblem
 from workers.console.site.jinja_filters import truncate_text
 
 _SYSTEM_UID_MAX = 999
-_ORIGIN = re.compile(r"(?:SSH )?on ([\w.-]+): ")
 _COMMAND = re.compile(r"certmesh (?P<arguments>[\w@%+=./ -]+)(?:, on (?P<host>[\w.-]+))?", re.ASCII)
 """Allows no shell syntax, because the text can come from another host."""
 _PROSE = re.compile(r" (?:and|or|on|then|there|to|if|shows|certmesh)(?: |$)")
 
 
 class Advice(NamedTuple):
-    """A message with its remedy: the `arguments` of a command for `host`, or a `note` in prose."""
+    """A message with its remedy: the `arguments` of a command for `host`, and a `note`."""
 
     message: str
     arguments: str = ""
     host: str = ""
     note: str = ""
+    detail: str = ""
 
 
 def detect_shell(home: Path, uid: int) -> hints.Shell:
@@ -59,18 +59,26 @@ class Commands:
         """Cut long text, such as a program's output, unless that could leave half a command."""
         return self.adapt(text, host) if _COMMAND.search(text) else truncate_text(text)
 
-    def advise(self, text: str, remedy: str = "", node: str = "") -> Advice:
-        """Separate a problem from its remedy. The arguments are those of `HealthProblem`."""
-        origin = _ORIGIN.match(text)
-        node = origin[1] if origin else node
-        text, action = split_remedy(HealthProblem("", text, remedy=remedy, node=node))
-        message = self.shorten(text, node)
-        command = _COMMAND.fullmatch(action.removeprefix(f"on {node}: "))
+    def advise_problem(self, problem: HealthProblem) -> Advice:
+        """Present a problem. That of an older node has no `action`, and so no copy button."""
+        node, action = problem.node, problem.action or Action()
+        message = self.shorten(health.summarize(problem), node)
+        detail = self.adapt(problem.detail, node)
+        command, host = _COMMAND.fullmatch(action.command), action.host or self._host
+        if command and node in {"", host}:  # a host gets no copy button for a command on another
+            note = f"{self.adapt(action.advice, node)}:" if action.advice else ""
+            return Advice(message, command["arguments"], host, note, detail)
+        return Advice(message, note=self.adapt(health.format_remedy(problem), node), detail=detail)
+
+    def advise_deployment(self, entry: Deployment) -> Advice:
+        return self.advise_problem(health.describe_deployment("", entry))
+
+    def advise(self, text: str, hint: str) -> Advice:
+        """Present a message that is no health problem. A hint that is one command can be copied."""
+        command = _COMMAND.fullmatch(hint)
         if command and not _PROSE.search(command["arguments"]):
-            host = command["host"] or node or self._host
-            if node in {"", host}:  # a host gets no copy button for a command on another
-                return Advice(message, command["arguments"], host)
-        return Advice(message, note=self.adapt(action, node))
+            return Advice(self.shorten(text), command["arguments"], command["host"] or self._host)
+        return Advice(self.shorten(text), note=self.adapt(hint))
 
     def _get_shell(self, host: str) -> hints.Shell:
         return self._shell if host in {"", self._host} else self._shell._replace(options="")

@@ -59,7 +59,8 @@ def doctor(ctx: CLIContext, *, fix: bool, skipped: tuple[str, ...]) -> int:
     for finding in run_checks(doctor_ctx, skipped):
         findings.append(finding)
         if not ctx.json and (ctx.verbose or _is_worth_showing(finding)):
-            check_output.print_check_result(ctx.screen, finding, NAME_COLUMN_WIDTH)
+            shown = finding if ctx.verbose else finding.shorten()
+            check_output.print_check_result(ctx.screen, shown, NAME_COLUMN_WIDTH)
     return _print_summary(ctx, findings, fixed)
 
 

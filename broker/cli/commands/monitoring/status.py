@@ -22,7 +22,7 @@ from broker.errors import UnavailableError
 from broker.runtime.exit_codes import Exit
 from broker.wire.audit import GetComplianceReport
 from broker.wire.node import StatusView
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
 
 DEFAULT_WAIT_MS = 60_000
 WAIT_STATES: Mapping[str, Callable[[StatusView], bool]] = {
@@ -120,8 +120,10 @@ def _collect_status_warnings(ctx: CLIContext, view: StatusView) -> tuple[HealthP
     if ctx.settings_error is None or is_listed:
         return concerns
     remedy = ctx.format_command("config validate")
-    text = f"certmesh.toml is invalid: {remedy}"
-    return (*concerns, HealthProblem(ProblemCode.SETTINGS_INVALID, text, remedy=remedy))
+    invalid = build_problem(
+        ProblemCode.SETTINGS_INVALID, "certmesh.toml is invalid", Action(remedy), remedy=remedy
+    )
+    return (*concerns, invalid)
 
 
 def print_compliance_results(ctx: CLIContext) -> int:

@@ -169,6 +169,13 @@ def _describe_devices(devices: GuestsSummary, now: int) -> str:
     return f"{devices.count}; next expiry: {devices.first}, {format_expiry(devices.ends_at, now)}"
 
 
+def _print_problem(ctx: CLIContext, problem: HealthProblem) -> None:
+    text = health.explain(problem) if ctx.verbose else health.summarize(problem)
+    _print_row(ctx.screen, "error" if problem.severity == "error" else "warning", text)
+    if remedy := health.format_remedy(problem):
+        ctx.screen.print_wrapped(f"{'':<{MARGIN}}do: ", remedy)
+
+
 def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[HealthProblem]) -> None:
     screen = ctx.screen
     seen: Counter[str] = Counter()
@@ -178,12 +185,11 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
         if problem.subject and seen[problem.code] > SIMILAR_PROBLEMS_SHOWN and not ctx.verbose:
             omitted += 1
             continue
-        text, remedy = health.split_remedy(problem)
-        _print_row(screen, "error" if problem.severity == "error" else "warning", text)
-        if remedy:
-            screen.print_wrapped(f"{'':<{MARGIN}}do: ", remedy)
+        _print_problem(ctx, problem)
     if omitted:
         _print_row(screen, "", f"and {omitted} more like these: certmesh status -v")
+    elif not ctx.verbose and any(problem.detail for problem in problems):
+        _print_row(screen, "note", "for the underlying errors: certmesh status -v")
     caveat = health.describe_unknown_mesh(view)
     if not problems:
         screen.print_wrapped("", f"ok on this host; {caveat}" if caveat else "ok")
