@@ -6,7 +6,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.terminal.check_output import State
 from broker.display import health
-from broker.wire.problems import HealthProblem, ProblemCode
+from broker.wire.problems import Action, HealthProblem, ProblemCode
 
 NAME = "health"
 CHECK_BY_CODE: dict[str, str] = {
@@ -43,7 +43,8 @@ def list_for_check(node: DoctorContext, check: str) -> list[HealthProblem]:
 def to_finding(name: str, problem: HealthProblem) -> Finding:
     state: State = "fail" if problem.severity == "error" else "warn"
     detail, hint = health.explain(problem), health.format_remedy(problem) or problem.remedy
-    if hint == "certmesh doctor":  # the reader was sent here to learn the cause
+    action = problem.action or Action(problem.remedy)
+    if action == Action("certmesh doctor"):  # the reader was sent here to learn the cause
         return Finding(name, state, detail)
     return Finding(name, state, detail, hint, summary=problem.summary)
 

@@ -162,11 +162,13 @@ class TimerMemberRun:
     def _run_passes(self, *, wait_for_ca: bool) -> tuple[bool, _Pass]:
         """Return whether any heartbeat reached the CA, and the last pass."""
         reached = False
+        passes = []
         state = self._read_comparable_heartbeat_state()
         for number in range(PASSES_MAX):
             is_first = number == 0
             before = state
             last = self._run_pass(may_search=wait_for_ca and is_first)
+            passes.append(last)
             reached = reached or not last.heartbeat_error
             state = self._read_comparable_heartbeat_state()
             if state != before or (is_first and last.has_synced_without_heartbeat):
@@ -174,7 +176,7 @@ class TimerMemberRun:
             may_wait = wait_for_ca and reached and bool(state.targets)
             if not may_wait or number == PASSES_MAX - 1 or not self._wait_for_retry(last):
                 break
-        return reached, last
+        return reached, passes[-1]
 
     def _run_pass(self, *, may_search: bool) -> _Pass:
         heartbeat_error = self._run_once(HEARTBEAT)

@@ -114,6 +114,7 @@ def check(
     address = ctx.settings.listen.check
     is_serving = _wait_until_serving(address, is_starting=is_starting)
     configuration = ""
+    service = None
     if proxy:
         service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
         configuration = proxy_configs.render(
@@ -131,7 +132,7 @@ def check(
     result = TrustCheckResult(address, is_serving, sites, changed, configuration)
     if ctx.json:
         ctx.screen.print_json_at_end("trust-check", to_json_value(result))
-    elif proxy:
+    elif proxy and service:
         sys.stdout.write(configuration)
         _print_certificate_step(ctx, proxy, target, service, is_public=is_public)
         _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
