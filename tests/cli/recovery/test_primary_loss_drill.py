@@ -9,12 +9,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from broker.cli.commands.recovery import drill
 from broker.clock import wall_clock_s
 from broker.errors import NotPrimaryError
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
 from broker.units import UnixSeconds
+from broker.wire.console_api import DrillCheckResult
 from broker.wire.node import TakeoverOutlook
 from broker.wire.problems import HealthProblem, ProblemCode
 from tests.support.cli.cli_runner import COMMAND, Certmesh
@@ -225,3 +228,19 @@ def test_drill_removes_copies_when_its_subprocess_is_killed(
 def child_pids_of(pid: int) -> set[int]:
     assert pid in list_child_pids()
     return {int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()}
+
+
+def test_missing_standby_is_reported_once(
+    console_with_ready_standby: FakeConsole, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = drill.run_drill_subprocess
+    steps = (DrillCheckResult("roster", "fail", "no standby", "certmesh standby nominate HOST"),)
+    monkeypatch.setattr(
+        drill, "run_drill_subprocess", lambda *args: replace(run(*args), steps=steps, standbys=())
+    )
+    console_with_ready_standby.answer(*LIST, sample_standby_list(sample_primary_entry()))
+    console_with_ready_standby.answer(*STATUS, status(takeover=with_succession(AUTOMATIC)))
+    result = certmesh("drill", "primary-loss")
+    assert result.status == Exit.FAILED
+    assert result.out.count("standby nominate") == 1
+    assert "1 failure" in result.out

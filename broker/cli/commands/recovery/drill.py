@@ -60,6 +60,8 @@ def primary_loss(ctx: CLIContext) -> int:
     report = run_drill_subprocess(ctx, "rehearse", "simulating a failover")
     forecast, forecast_steps = _forecast_failover(ctx, report)
     steps = (*report.steps, *forecast_steps)
+    if forecast is not None and not (ctx.json or ctx.verbose):
+        steps = _omit_effects_of_missing_standby(steps)
     status = compute_drill_exit_status(steps)
     summary = _summarize_primary_loss_drill(forecast, steps, status)
     if ctx.json:
@@ -70,6 +72,14 @@ def primary_loss(ctx: CLIContext) -> int:
         print_drill_steps(ctx, steps, summary)
     record_drill_result(ctx, "primary-loss", status, summary)
     return status
+
+
+def _omit_effects_of_missing_standby(
+    steps: tuple[DrillCheckResult, ...],
+) -> tuple[DrillCheckResult, ...]:
+    if not any((step.name, step.state) == ("roster", "fail") for step in steps):
+        return steps
+    return tuple(step for step in steps if step.name not in {"succession", "takeover time"})
 
 
 def _check_sign_in(status: StatusView) -> Iterator[DrillCheckResult]:

@@ -163,7 +163,7 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             return status
         if not ctx.json:
             ctx.screen.print_note(status.report.detail)
-            ctx.screen.print_note("waiting; if you press Ctrl-C, this host still gets the names")
+            ctx.screen.print_note("waiting; if you press Ctrl-C, the request stays open")
         timeout_ms = APPROVAL_TIMEOUT_MS if ctx.is_interactive else timeout_ms
         return (
             poll_until_result_or_timeout(
