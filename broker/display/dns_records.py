@@ -3,6 +3,9 @@
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+OMITS_STANDBY = "does not resolve to it"
+"""How a standby of any release reports that the CA's name lacks its record. A gap has no code."""
+
 
 class Record(NamedTuple):
     """An A or AAAA record. `name` may be a wildcard."""

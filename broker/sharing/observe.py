@@ -13,7 +13,7 @@ from broker.acme.ca_hostname import certificate_has_name
 from broker.authority import rollover_keys
 from broker.authority.issue import get_dns_name_shared_by_ca_nodes
 from broker.core.batch import Batch
-from broker.display.dns_records import format_address_record
+from broker.display.dns_records import OMITS_STANDBY, format_address_record
 from broker.host.addresses import resolve_name
 from broker.settings import shared
 from broker.settings.advertised_addresses import filter_ip_literals, split_host_and_port
@@ -200,7 +200,7 @@ def _check_ca_name(sharing: SharingState, feature: shared.Feature) -> Finding | 
     name = _get_ca_name(sharing, feature) if sharing.addresses else ""
     if not sharing.addresses.get(name) or _leads_to(sharing, name, sharing.node.addresses):
         return None
-    return f"{name} does not resolve to it", _format_record_hint(sharing, name)
+    return f"{name} {OMITS_STANDBY}", _format_record_hint(sharing, name)
 
 
 def _check_crl_url(sharing: SharingState) -> Finding | None:

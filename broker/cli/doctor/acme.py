@@ -2,14 +2,15 @@
 
 from collections.abc import Iterator
 
-from broker.cli.acme.dns_check import find_ca_dns_problems, format_enable_acme_hint
+from broker.cli.acme.dns_check import MISSING_RECORD, find_ca_dns_problems, format_enable_acme_hint
+from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
 from broker.errors import MeshError
 from broker.settings.advertised_addresses import join_host_port
 from broker.text import abbreviate_list
-from broker.wire.acme import GetACMEEndpoints
+from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.node import NodeEndpoint
 
 NAME = "acme"
@@ -24,12 +25,22 @@ def check_dns_and_reachability(node: DoctorContext) -> Iterator[Finding]:
     except MeshError:
         yield Finding(NAME, "skip", "requires a running node")
         return
-    findings = [Finding(NAME, "warn", *problem) for problem in find_ca_dns_problems(acme)]
+    findings = list(_check_dns(node, acme))
     findings += filter(None, (_check_acme_port(holder, acme.port) for holder in acme.holders))
     hosts = abbreviate_list(holder.host for holder in acme.holders)
     yield from findings or [
         Finding(NAME, "ok", f"{acme.name or 'the ACME endpoint'} points to {hosts}")
     ]
+
+
+def _check_dns(node: DoctorContext, acme: ACMEEndpointsView) -> Iterator[Finding]:
+    """Yield the records that standbys miss, and then what only this host's lookup shows."""
+    problems = health.list_for_check(node, NAME)
+    yield from (health.to_finding(NAME, problem) for problem in problems)
+    reported = {MISSING_RECORD.format(name=acme.name, host=p.subject) for p in problems}
+    for detail, hint in find_ca_dns_problems(acme):
+        if detail not in reported:
+            yield Finding(NAME, "warn", detail, hint)
 
 
 def _check_acme_port(holder: NodeEndpoint, port: int) -> Finding | None:

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 from broker.cli.acme.dns_check import MISSING_RECORD, compare_dns_records
 from broker.cli.doctor.runner import CHECKS
 from broker.wire.acme import ACMEEndpointsView
+from broker.wire.problems import HealthProblem
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole
-from tests.support.cli.sample_views import endpoint
+from tests.support.cli.sample_views import endpoint, status
 
 NAME = "ca.home.internal"
 KEY_HOLDER_ADDRESSES = {"atlas": ("192.168.1.10", "fd12::10"), "birch": ("192.168.1.11",)}
@@ -111,3 +112,23 @@ def test_acme_show_reports_missing_dns_record_only_if_acme_is_enabled(
     assert "localhost. A 127.0.0.2" in certmesh("acme", "show").err
     console.answer("GET", "/v1/acme", replace(half, port=0))
     assert "does not resolve" not in certmesh("acme", "show").err
+
+
+@pytest.mark.usefixtures("ipv4_only_name_resolution")
+def test_missing_record_that_the_standby_reports_is_listed_once(
+    home: Path, console: FakeConsole, certmesh: Certmesh
+) -> None:
+    gap = HealthProblem("standby.incomplete", "birch: localhost does not resolve to it", "birch")
+    console.answer("GET", "/v1/status?limit=1", status(problems=(gap,), scope="mesh"))
+    others = [f"--skip={name}" for name in CHECKS if name not in {"acme", "health"}]
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        port = server.getsockname()[1]
+        (home / "certmesh.toml").write_text(f'[listen]\nacme = "127.0.0.1:{port}"\n')
+        holders = tuple(
+            replace(endpoint(host), addresses=("127.0.0.2",), mesh_port=port)
+            for host in ("birch", "cedar")
+        )
+        console.answer("GET", "/v1/acme", replace(make_acme_server_view(port), holders=holders))
+        found = certmesh("doctor", "--json", *others).body["findings"]
+    missing = [line["detail"] for line in found if "does not resolve" in line["detail"]]
+    assert missing == [gap.text, MISSING_RECORD.format(name="localhost", host="cedar")]
