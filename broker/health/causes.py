@@ -1,4 +1,4 @@
-"""List a host that is offline or expired as one problem, whatever follows from it.
+"""List a host that is offline, expired or out of storage as one problem, whatever follows from it.
 
 The consequences become the `effects` of that problem. They leave the list but not the alert rules,
 so an open alert does not end, and one that no other alert covers is still sent.
@@ -34,12 +34,32 @@ _OF_ISOLATION = frozenset({Code.OCSP_ISOLATED, Code.PRIMARY_RESTRICTED})
 
 
 def combine(health: HealthState, found: list[Problem], at: Moment) -> list[Problem]:
-    """Replace the problems that a silent primary or absent hosts cause."""
+    """Replace the problems that a silent primary, full disks or absent hosts cause."""
     if any(p.code == Code.PRIMARY_SILENT for p in found):
         found = [p for p in found if not _is_failure_to_reach_primary(p)]
+    found = _absorb_failed_copies(health, found)
     found = absorb_renewals(health, found, at.now)
     offline = _list_offline_standbys(health, found, at)
     return _absorb_standbys(health, found, offline, at) if offline else found
+
+
+def _absorb_failed_copies(health: HealthState, found: list[Problem]) -> list[Problem]:
+    """Fold a backup copy that a host could not store into the problem of its unwritable ledger."""
+    for failure in [p for p in found if p.code == Code.BACKUP_COPY_FAILED]:
+        cause = next((p for p in found if _is_storage_failure(health, p, failure.subject)), None)
+        if isinstance(cause, Finding):
+            effects = (*cause.effects, delegate(failure, is_delegated=True))
+            combined = replace(cause, effects=effects)
+            found = [combined if p is cause else p for p in found if p is not failure]
+    return found
+
+
+def _is_storage_failure(health: HealthState, problem: Problem, host: str) -> bool:
+    if problem.code != Code.MEMBER_UNHEALTHY or problem.subject != host:
+        return False
+    row = health.ledger.member_by_host(host)
+    reported = health.node.deployments.get_host(row.member_id).problems if row else ()
+    return any(p.code == Code.LEDGER_UNWRITABLE for p in reported)
 
 
 def _list_offline_standbys(health: HealthState, found: list[Problem], at: Moment) -> list[str]:

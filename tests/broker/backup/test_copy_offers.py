@@ -18,9 +18,11 @@ from broker.oneshot.destroy import destroy_mesh
 from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import DestroyParams
 from broker.wire.backup_copies import CopyReport, GetBackupCopies, SetBackupCopies
+from broker.wire.deployments import HostReport
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.failover import ListMergeConflictReviews, PromoteNode, RemoveStandby
 from broker.wire.ids import Service
+from broker.wire.problems import HealthProblem
 from broker.wire.recovery_kit import SetRootKeyAccess
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import RecordHeartbeat, RevokeMember
@@ -429,3 +431,19 @@ def test_restoring_the_newer_copy_does_not_lead_back_to_the_abandoned_restore(me
     mesh.wait_for_copies()
     (advice,) = list_copy_advice(mesh)
     assert "newer copy" not in advice
+
+
+def test_full_disk_of_a_keeper_is_one_problem(mesh, monkeypatch):
+    def list_codes():
+        return {p.code for p in status(mesh.primary()).problems if p.subject == "birch"}
+
+    def report(code):
+        host = HostReport(problems=(HealthProblem(code, "it failed"),))
+        monkeypatch.setattr("broker.health.hosts.build_report", lambda *_: host)
+        mesh.run(8_000)
+
+    mesh.failures["birch"] = "the disk is full"
+    report("ledger.unwritable")
+    assert list_codes() == {"member.unhealthy"}
+    report("settings.invalid")
+    assert list_codes() == {"member.unhealthy", "backup.copy_failed"}
