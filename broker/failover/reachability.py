@@ -24,6 +24,7 @@ from broker.settings.advertised_addresses import join_host_port
 from broker.units import Millis
 from broker.wire.failover_probes import PeerProbeResult
 from broker.wire.node import NodeEndpoint
+from broker.wire.reasons import CONNECTION_REFUSED
 from broker.wire.signed_statements import LastMemberContact
 
 UNREACHABLE = "unreachable"
@@ -270,11 +271,16 @@ def has_run_long_enough(failover: FailoverState, now_ms: Millis) -> bool:
     )
 
 
-def explain_why_primary_cannot_reach_us(failover: FailoverState) -> str:
-    """Return why the primary cannot reach this node, as reported in its probe replies."""
+def explain_why_primary_cannot_reach_us(failover: FailoverState, now_ms: Millis) -> str:
+    """Return why the primary cannot reach this node, as reported in its probe replies.
+
+    A primary on 0.4.0 also reports the connections that were refused while this node restarted.
+    """
     leader = failover.node.get_remote_primary_endpoint()
     history = failover.probe_history.get(leader.host) if leader is not None else None
-    return history.inbound_error if history is not None else ""
+    error = history.inbound_error if history is not None else ""
+    has_just_started = now_ms - failover.core.started_ms < failover.settings.failover.grace.ms
+    return "" if has_just_started and CONNECTION_REFUSED in error else error
 
 
 def _detect_members_cannot_reach_standby(

@@ -319,7 +319,7 @@ def _build_local_entry(
             reason or f"lagging: cannot store the rows after {replication.ledger.head.sequence}"
         )
     unreachable = (
-        reachability.explain_why_primary_cannot_reach_us(replication.failover)
+        reachability.explain_why_primary_cannot_reach_us(replication.failover, now_ms)
         if node.role == "standby" and not reason
         else ""
     )

@@ -228,3 +228,17 @@ def test_unreachable_standby_is_notified_once_even_across_restart(home: Path, ca
         mesh.blocked_inbound.clear()
         mesh.run(DETECTION_MS)
         assert mesh["atlas"].broker.ledger.count_alerts("standby.unreachable") == 0
+
+
+def test_restarted_standby_ignores_refusals_from_its_own_downtime(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A primary on 0.4.0 reports them until its next probe."""
+    mesh.run(DETECTION_MS)
+    refusal = f"{UNREACHABLE_PREFIX}: refused the connection"
+    monkeypatch.setattr("broker.failover.probes.why_shut_off", lambda *_: refusal)
+    mesh["birch"].restart()
+    mesh.run(SUSPECT_MS)
+    assert get_standby_list_entry(mesh["birch"]).state == "ready"
+    mesh.run(GRACE_MS)
+    assert get_standby_list_entry(mesh["birch"]).state == "unreachable"
