@@ -21,8 +21,7 @@ from broker.display.formatting import short_serial
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.host import service_files
 from broker.runtime import process_handle
-from broker.settings.probe_target import list_server_names, parse_tls_probe_target
-from broker.wire.deployments import Deployment
+from broker.settings.probe_target import parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 
 NAME = "served"
@@ -101,55 +100,12 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
         elif entry.kind == "host":
             continue
         elif entry.problem:
-            yield _recheck_fault(node, entry)
-        elif entry.state == "served":
-            yield _recheck_served(node, entry)
+            state: State = "warn" if entry.state == "waiting" else "fail"
+            yield Finding("deployments", state, entry.problem, entry.hint, summary=entry.summary)
         elif entry.state == "unknown":
             yield Finding("deployments", "skip", f"{entry.name} has not been checked yet")
         else:
             yield Finding("deployments", "ok", f"{entry.name} is {entry.state}")
-
-
-def _recheck_served(node: DoctorContext, entry: Deployment) -> Finding:
-    """Notice a service that has stopped since the node last probed it.
-
-    Another serial proves nothing, because a port may have a certificate for each key type.
-    """
-    _, results = _probe_service(node, entry)
-    for result in results:
-        if result.error:
-            detail = f"service {entry.name} has stopped responding: {result.error}"
-            hint = "start it, or look in its log if it is running"
-            return Finding("deployments", "warn", detail, hint)
-    return Finding("deployments", "ok", f"{entry.name} is served")
-
-
-def _recheck_fault(node: DoctorContext, entry: Deployment) -> Finding:
-    """Say if a fault may be over. Only the node, which tries every name and address, clears it."""
-    state: State = "warn" if entry.state == "waiting" else "fail"
-    hint = entry.hint
-    if entry.step == "probe" and entry.state in {"stale", "waiting"}:
-        serial, results = _probe_service(node, entry)
-        if results and all(result.serial == serial for result in results):
-            hint = f"if you have just fixed this, wait for the next probe; otherwise, {hint}"
-    return Finding("deployments", state, entry.problem, hint, summary=entry.summary)
-
-
-def _probe_service(
-    node: DoctorContext, entry: Deployment
-) -> tuple[str, list[ServedSerialProbeResult]]:
-    """Return the serial of a local service's live certificate, and what its ports present now."""
-    if entry.kind != "service" or not entry.probes:
-        return "", []
-    try:
-        directory = service_files.find_directory(node.paths, entry.host)
-        leaf = read_leaf_summary(directory / entry.name / "live" / "cert.pem")
-    except (OSError, MalformedMessageError):
-        return "", []
-    return leaf.serial, [
-        _probe_target(target, list_server_names(target, leaf.names)[0], ())
-        for target in entry.probes
-    ]
 
 
 def check_units(node: DoctorContext) -> Iterator[Finding]:
