@@ -399,7 +399,7 @@ def _suggest_service_remedy(
         return Action(renewal, host)
     if is_new and report.step == "probe":
         return Action(
-            advice=f"configure and reload the server on {host}; to try again and see what it "
+            advice="configure and reload the server; to try again and see what it "
             f"lacks: {edit}, on {host}"
         )
     if report.fails_crl_test:
