@@ -44,8 +44,13 @@ def test_client_cannot_set_a_field_that_the_server_fills_in(endpoint: api.Endpoi
     reserved = {*api.CALLER_FIELDS, *endpoint.path_fields.values(), *endpoint.fixed}
     assert not reserved & set(endpoint.body.__struct_fields__)
     fields = make_sample_fields(endpoint)
-    request = build_request(endpoint, fields | dict.fromkeys(reserved, "from the client"))
-    assert request == build_request(endpoint, fields)
+    request = build_request(endpoint, fields)
+    forged = fields | dict.fromkeys(reserved, "from the client")
+    if endpoint.strict:
+        with pytest.raises(msgspec.ValidationError):
+            build_request(endpoint, forged)
+    else:
+        assert build_request(endpoint, forged) == request
     assert all(getattr(request, name, value) == value for name, value in CALLER.items())
 
 

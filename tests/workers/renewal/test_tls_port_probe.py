@@ -139,7 +139,7 @@ def test_probe_port_returns_empty_result_for_a_non_tls_server() -> None:
         thread = threading.Thread(target=send_plaintext_smtp_greeting, daemon=True)
         thread.start()
         seen = fetch_served_certificate(f"tcp://127.0.0.1:{listener.getsockname()[1]}", APP)
-        assert (seen.serial, "handshake failed" in seen.problem) == ("", True)
+        assert (seen.serial, "does not use TLS" in seen.problem) == ("", True)
         thread.join(PATIENCE_S)
 
 
