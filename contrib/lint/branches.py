@@ -18,6 +18,7 @@ ALLOWED = {
     "broker/cli/service/unit.py": "the text of a unit file",
     "broker/display/health.py": "the warnings of an older broker, which sends no codes",
     "broker/display/hints.py": "the commands in a message, which it rewrites",
+    "broker/failover/reachability.py": "a protocol phrase in the probe replies of other nodes",
     "broker/node/peer_auth.py": "the mark of a merge in stored revocations",
     "broker/renewal/deployment_reports.py": "a mark in stored deployment reports",
     "broker/replication/standbys.py": "a protocol phrase in the probe results of other nodes",
