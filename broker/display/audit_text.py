@@ -39,6 +39,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "totp.step_used": "an enrollment code was used",
         "totp.rotated": "the TOTP enrollment secret was rotated",
         "policy.changed": "the policy was changed: {changed}",
+        "access.ended": "an operator asked to end the access of {person}",
         "access.owner_set": "the owner of the {what} {name} was set to {person}",
         "backup.copies_set": "backup copies were set to {choice}",
         "settings.shared": "the {feature} settings of all key holders were changed",

@@ -28,6 +28,7 @@ from broker.ledger.key_custody import KeyCustodyQueries
 from broker.ledger.login import LoginQueries
 from broker.ledger.metrics import MetricQueries
 from broker.ledger.notifications import NotificationStore
+from broker.ledger.owners import OwnerQueries
 from broker.ledger.remote_workers import RemoteWorkerGrantQueries
 from broker.ledger.replica import JournalReplicationStore
 from broker.ledger.reusable_invites import ReusableInviteQueries
@@ -72,6 +73,7 @@ class Ledger(
     RootKeyQueries,
     NotificationStore,
     JournalReplicationStore,
+    OwnerQueries,
     ReusableInviteQueries,
     KeyCustodyQueries,
 ):

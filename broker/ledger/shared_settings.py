@@ -10,16 +10,14 @@ from broker.ledger.sql_common import JournalRowContext, decode_and_unwrap_record
 from broker.ledger.transactions import Store
 from broker.wire.backup_copies import CopiesMode
 from broker.wire.codec import decode_journal_record
-from broker.wire.facts import BackupCopiesSet, MeshCreated, OwnerSet, RecordMergedFromFormerPrimary
+from broker.wire.facts import BackupCopiesSet, MeshCreated, RecordMergedFromFormerPrimary
 from broker.wire.facts_settings import SettingsShared
 
 _SET = """INSERT INTO shared_settings VALUES (?1, ?2, ?3) ON CONFLICT (feature)
     DO UPDATE SET sequence = ?2, stamp = ?3 WHERE shared_settings.stamp < ?3"""
 _SELECT = """SELECT j.payload FROM shared_settings s JOIN journal j ON j.sequence = s.sequence
     WHERE instr(s.feature, ?) <> 1 ORDER BY s.feature"""
-_OWNER = """SELECT j.payload FROM shared_settings s JOIN journal j ON j.sequence = s.sequence
-    WHERE s.feature = ?"""
-_OWNER_PREFIX = "owner of "
+OWNER_PREFIX = "owner of "
 BACKUP_COPIES_KEY = "backup copies"
 _COPIES = """SELECT payload, term FROM journal
     WHERE sequence = coalesce((SELECT sequence FROM shared_settings WHERE feature = ?), 1)"""
@@ -33,29 +31,24 @@ class CopiesSetting(NamedTuple):
     term: int = 0
 
 
+def point_to_row(db: Connection, key: str, ctx: JournalRowContext) -> None:
+    """Make this journal row the value of `key`. The last writer wins."""
+    db.execute(_SET, (key, ctx.sequence, ctx.stamp.sort_key))
+
+
 def apply_backup_copies_set(db: Connection, _fact: BackupCopiesSet, ctx: JournalRowContext) -> None:
-    db.execute(_SET, (BACKUP_COPIES_KEY, ctx.sequence, ctx.stamp.sort_key))
+    point_to_row(db, BACKUP_COPIES_KEY, ctx)
 
 
 def apply_settings_shared(db: Connection, fact: SettingsShared, ctx: JournalRowContext) -> None:
-    """Replace a feature's settings. The last writer wins."""
-    db.execute(_SET, (fact.feature, ctx.sequence, ctx.stamp.sort_key))
-
-
-def apply_owner_set(db: Connection, fact: OwnerSet, ctx: JournalRowContext) -> None:
-    db.execute(_SET, (_OWNER_PREFIX + fact.credential_id, ctx.sequence, ctx.stamp.sort_key))
+    point_to_row(db, fact.feature, ctx)
 
 
 class SharedSettingsQueries(Store):
-    def get_owner(self, credential_id: str) -> OwnerSet | None:
-        row = self._fetch_one(_OWNER, (_OWNER_PREFIX + credential_id,))
-        fact = decode_and_unwrap_record(row[0]) if row else None
-        return fact if isinstance(fact, OwnerSet) else None
-
     def list_shared_settings(self) -> list[SettingsShared]:
         """Return the record in effect for each feature that has ever been shared."""
         records = []
-        for (payload,) in self._fetch_all(_SELECT, (_OWNER_PREFIX,)):
+        for (payload,) in self._fetch_all(_SELECT, (OWNER_PREFIX,)):
             fact = decode_journal_record(payload)
             if isinstance(fact, RecordMergedFromFormerPrimary):
                 fact = decode_journal_record(fact.payload)

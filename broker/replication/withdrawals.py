@@ -21,6 +21,7 @@ from broker.ledger.ledger import Ledger
 from broker.ledger.reusable_invites import ReusableInviteRow
 from broker.ledger.rows import GuestRow, MeshRow
 from broker.ledger.split_brain_merge_queries import HistoryRecord
+from broker.replication import access_reviews
 from broker.replication.logic.merge import was_in_journal_when_written
 from broker.wire import facts
 from broker.wire.guests import is_name_within_domains
@@ -120,6 +121,7 @@ def reapply_after_merge(
         _revoke_unseen_tokens(history, batch, name, actor)
     revocation.revoke_certificates_of_compromised_keys(ledger, batch, actor)
     revocation.revoke_certificates_of_blocked_people(ledger, batch, actor)
+    access_reviews.open_for_missed_access(ledger, batch, history.are_concurrent, actor)
     for invite in dict.fromkeys(_iter_affected_reusable_invites(ledger, merged)):
         _open_reviews_for_reusable_invite(history, batch, invite, actor)
 

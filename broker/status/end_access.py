@@ -1,9 +1,10 @@
 """End all of a person's access in one batch."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
 
-from broker.core.batch import Batch
+from broker.core.batch import Batch, StandbyTooOldError
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.enrollment import tokens
@@ -16,6 +17,7 @@ from broker.status.state import StatusState
 from broker.wire import end_access as wire
 from broker.wire.api import APIRequest, R
 from broker.wire.enforcement import ListAccess
+from broker.wire.facts import AccessEnded
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.login import BlockPerson
@@ -28,7 +30,11 @@ def end_access(
     status: StatusState, batch: Batch, caller: Caller, request: wire.EndAccess
 ) -> wire.EndAccessAnswer:
     status.node.require_active_primary_role()
-    return offboarding.end_access(_LocalPrimary(status, batch, caller), request)
+    answer = offboarding.end_access(_LocalPrimary(status, batch, caller), request)
+    if not request.dry_run:
+        with suppress(StandbyTooOldError):  # an older standby must not prevent a revocation
+            batch.append(AccessEnded(request.person, request.also, request.keep), request.operator)
+    return answer
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""The journal record of who owns a credential."""
+"""The journal records of who owns a credential, and whose access has ended."""
 
 from broker.wire.base import JournalRecord
 from broker.wire.ids import Hex, Text
@@ -17,3 +17,15 @@ class OwnerSet(JournalRecord, frozen=True, tag="access.owner_set"):
     name: Text
     person: Text
     is_unconfirmed: bool = False
+
+
+class AccessEnded(JournalRecord, frozen=True, tag="access.ended"):
+    """An operator ended a person's access. Each revocation has its own record.
+
+    This one lets a merge find what another primary gave the person meanwhile. `also` and `keep` are
+    the names that the operator added and spared.
+    """
+
+    person: Text
+    also: tuple[Text, ...] = ()
+    keep: tuple[Text, ...] = ()

@@ -142,7 +142,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="a merge conflict about {host} needs review",
             many="{count} merge conflicts need review",
-            impact="Two primaries made conflicting changes, and only one of them was kept.",
+            impact="Two primaries made conflicting changes, which you should check.",
             hint="certmesh review list",
         ),
         "revocation.recovered": AlertText(

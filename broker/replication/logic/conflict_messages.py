@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from broker.display.duration import format_duration
 from broker.display.formatting import short_id
+from broker.wire.access import KIND_NOUNS, AccessKind
 from broker.wire.facts import ConflictSide
 from broker.wire.failover import MergeConflictSideView
 
@@ -292,6 +293,18 @@ def _describe_shared_domain(
     return summary, (f"if only one should: {command}; if that is its only name: {revoke}",)
 
 
+def _describe_missed_access(
+    subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
+) -> ConflictText:
+    kind = AccessKind(kept.value)
+    summary = (
+        f"{lost.by} ended the access of {lost.value}, but not the {KIND_NOUNS[kind]} {subject}, "
+        f"which {kept.by} granted during a network split"
+    )
+    group = "ssh" if kind is AccessKind.SSH_USER else kind.value
+    return summary, (f"if it should end too: certmesh {group} revoke {shlex.quote(subject)}",)
+
+
 _DESCRIBERS: dict[
     str, Callable[[str, MergeConflictSideView, MergeConflictSideView], ConflictText]
 ] = {
@@ -313,5 +326,6 @@ _DESCRIBERS: dict[
     "guest": _describe_guest_conflict,
     "validated": _describe_validated_name,
     "grant": _describe_lost_guest_names,
+    "access": _describe_missed_access,
     "domain": _describe_shared_domain,
 }

@@ -22,7 +22,7 @@ RESOLVED_ELSEWHERE = {
     "a merged record is ignored": "ssh.authority_retired",
     "see withdrawals and guest_conflicts": """
         guest.created guest.changed guest.certified acme.account_ended dashboard.granted
-        dashboard.withdrawn""",
+        dashboard.withdrawn access.ended""",
     "only one rollover is open; see find_ca_rollover_conflicts": """
         ca.rollover_started ca.rollover_finished ca.rollover_aborted ca.rollover_retired""",
 }

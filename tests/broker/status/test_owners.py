@@ -1,6 +1,7 @@
 """Owners select a person's access, and survive a failover, a merge and a restore."""
 
 import hashlib
+from itertools import permutations
 
 import pytest
 
@@ -8,8 +9,10 @@ from broker.errors import ConflictError, ForbiddenError, MalformedMessageError, 
 from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, SetOwner
 from broker.wire.base import Reply
 from broker.wire.dashboard import GrantDashboardAccess
+from broker.wire.end_access import EndAccess
 from broker.wire.enforcement import AccessView, ListAccess
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.failover import ListMergeConflictReviews
 from broker.wire.guests import IssueGuestCertificate, RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.ssh import RevokeSSHUser, SignSSHUserKey
@@ -152,6 +155,7 @@ def test_owner_is_refused_whole_while_a_standby_is_too_old(make_mesh):
             add(mesh["atlas"], name, "anna")
     assert list_owners(mesh["atlas"]) == {}
     add_each_kind(mesh["atlas"], "")
+    assert end_access(mesh["atlas"], "phone").changed
 
 
 def test_owners_survive_a_failover(make_mesh):
@@ -183,6 +187,54 @@ def test_owners_survive_a_merge_and_the_newer_primary_wins(make_mesh):
     mesh.run(15_000)
     assert find(birch, "anna") == dict.fromkeys(CREATORS, "owned") | {"both": "similar"}
     assert find(birch, "bob") == {"tablet": "owned", "both": "similar"}
+    for node in (atlas, birch):
+        assert node.broker.ledger.find_corrupt_derived_tables() == ()
+
+
+def end_access(node, person, **options):
+    return node.ask(Service.CONSOLE, EndAccess(person, operator="op", **options), Reply)
+
+
+def grant_access_to_anna(node):
+    add_each_kind(node, "anna")
+    for add in (add_device, add_key, add_token):
+        add(node, "anna")
+    set_owner(node, "tablet", "anna")
+    add_key(node, "spared")
+    add_device(node, "phone-bob", "bob")
+
+
+def replace_annas_phone(node):
+    end_access(node, "bob", dry_run=True)
+    for _ in range(2):
+        end_access(node, "anna", keep=("spared",))
+    add_device(node, "new-phone", "anna")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("on_former", "on_new"), list(permutations((grant_access_to_anna, replace_annas_phone)))
+)
+def test_merge_reports_the_access_that_an_ending_missed(make_mesh, on_former, on_new):
+    mesh = make_mesh("birch", "cedar")
+    mesh.nominate_standby("birch")
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    add_device(atlas, "tablet")
+    add_key(atlas, "spared", "anna")
+    mesh.run(3_000)
+    mesh.partition("atlas", "birch")
+    on_former(atlas)
+    atlas.down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    on_new(birch)
+    atlas.down = False
+    mesh.cuts.clear()
+    mesh.run(15_000)
+    reviews = birch.ask(Service.CONSOLE, ListMergeConflictReviews(), Reply).reviews
+    assert sorted(one.todo[0].partition("certmesh ")[2] for one in reviews) == [
+        *(f"device revoke {name}" for name in ("anna", "browser", "phone", "tablet")),
+        *("ssh revoke anna", "ssh revoke laptop", "token revoke anna", "token revoke ci"),
+    ]
     for node in (atlas, birch):
         assert node.broker.ledger.find_corrupt_derived_tables() == ()
 
