@@ -42,7 +42,7 @@ PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder -n $(JOBS) --ma
 # Root can run every test, so there a skip means that something is missing.
 NO_SKIPS := $(if $(filter 0,$(shell id -u)),--forbid-skips)
 # The gate runs the last two, so the others are more likely to find something.
-SUITES := network containers recovery replacement processes commands heap interop packaging platforms applications health seasons soak extended long journeys
+SUITES := network containers recovery replacement processes commands heap interop packaging platforms applications health seasons soak extended cli long journeys
 PLAIN_SUITES := $(filter-out heap containers,$(SUITES))
 
 export PYTHON

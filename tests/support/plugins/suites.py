@@ -51,17 +51,18 @@ LONG = (
     ),
     *(f"tests/broker/{name}/" for name in ("renewal", "enrollment", "guests", "notifications")),
     *(f"tests/workers/{name}/" for name in ("renewal", "gateway", "enroll")),
-    *("tests/cli/", "tests/models/revocation/", "tests/system/rights/"),
+    *("tests/models/revocation/", "tests/system/rights/"),
 )
-"""The gate has time for the `long` tests in these places. The others form the suite `extended`."""
+"""The gate has time for the `long` tests in these places. The others form `cli` and `extended`."""
 SUITES = (
     *("project", "quick", "smoke", "long", "journeys"),
-    *(*NODE_SUITES, "commands", "extended", "soak", "heap"),
+    *(*NODE_SUITES, "commands", "cli", "extended", "soak", "heap"),
 )
 PATHS = {
     **NODE_SUITES,
     "project": PROJECT,
     "long": LONG,
+    "cli": ("tests/cli/",),
     "heap": NEWER_PYTHON + PROCESS_FAULTS,
     "smoke": ("tests/system/faults/",),
     "journeys": ("tests/system/",),
@@ -73,8 +74,9 @@ FIRST = {
         *("one_service", "everyday_events", "first_day", "recovery_runbook", "with_systemd"),
         *("docker", "failed_deployment", "standby_of_last_release"),
     ),
+    "cli": ("theft", "revocation_report", "cli_as_subprocess"),
     "long": (
-        *("theft", "revocation_report", "shared_postgres_ledger", "cli_as_subprocess"),
+        *("shared_postgres_ledger", "hosts", "deployments", "every_view"),
         *("console_permissions", "mesh_port", "enrollment_port", "enroll"),
     ),
     "extended": ("dashboard_in_browser", "misbehaving_servers", "console_openapi_conformance"),
@@ -103,7 +105,7 @@ def choose_suite(path: str, markers: Collection[str]) -> str:
     is_slow = "long" in markers or "faults" in markers
     if not is_slow or "smoke" in markers:
         return "quick"
-    return "long" if path.startswith(LONG) else "extended"
+    return next((name for name in ("long", "cli") if path.startswith(PATHS[name])), "extended")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
