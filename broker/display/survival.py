@@ -9,7 +9,7 @@ from broker.display.vocabulary import Tone
 from broker.text import abbreviate_list
 from broker.wire.failover import StandbyListEntry
 from broker.wire.node import StatusView, TakeoverOutlook
-from broker.wire.problems import ProblemCode
+from broker.wire.problems import Action, ProblemCode
 
 _PRIMARY_DOWN = frozenset({ProblemCode.PRIMARY_SILENT, ProblemCode.PRIMARY_UNREACHABLE})
 DATABASE_HINT = (
@@ -23,7 +23,7 @@ class Survival(NamedTuple):
 
     text: str
     tone: Tone
-    hint: str = ""
+    action: Action = Action()
     is_known: bool = True
 
 
@@ -51,21 +51,23 @@ def _is_primary_down(view: StatusView) -> bool:
 def _describe_without_standby_states(view: StatusView, primary: str) -> Survival:
     """Answer for a mesh that has no standby, or on a host that knows only their names."""
     node = view.node
-    there = "" if primary == node.host else f", on {primary}"
+    there = "" if primary == node.host else primary
     others = [holder.host for holder in node.key_holders if holder.host != primary]
     would_stop = f"The CA would not survive a failure of {primary}"
     if not others and node.role != "standby":
         is_alone = node.role == "primary" and view.member_count <= 1
-        hint = "" if is_alone else f"certmesh standby nominate HOST{there}"
+        action = Action() if is_alone else Action("certmesh standby nominate HOST", there)
         if backup_copies.has_usable(view.backup_copies):
             would_stop = f"If {primary} failed, the CA would be down until you restore it"
-        return Survival(f"{would_stop}: it has no standby.", "plain", hint)
+        elif node.role == "member":  # it does not know which other hosts have a backup
+            would_stop = f"If {primary} failed, the CA would be down"
+        return Survival(f"{would_stop}: it has no standby.", "plain", action)
     text = (
         f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
         f"cannot tell whether it would survive a failure of {primary}."
     )
     return Survival(
-        text, "plain", f"certmesh status, on {primary}" if there else "", is_known=False
+        text, "plain", Action("certmesh status", there) if there else Action(), is_known=False
     )
 
 
@@ -80,9 +82,9 @@ def _describe_succession(
     successor = next((standby for standby in standbys if standby.host == first), None)
     if successor is None or succession.unreachable:
         states = abbreviate_list(map(_describe_state, [successor] if successor else standbys))
-        return Survival(f"{would_stop}: {states}.", "warn", "certmesh standby list")
+        return Survival(f"{would_stop}: {states}.", "warn", Action("certmesh standby list"))
     if loss := explain_database_loss(view):
-        return Survival(f"{would_stop}: {loss}.", "warn", DATABASE_HINT)
+        return Survival(f"{would_stop}: {loss}.", "warn", Action(advice=DATABASE_HINT))
     return _describe_takeover(primary, successor, view.takeover)
 
 

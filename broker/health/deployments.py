@@ -7,7 +7,6 @@ Good news expires: what an offline host last reported as served or installed is 
 stays until the host corrects it.
 """
 
-import re
 import shlex
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
@@ -40,7 +39,7 @@ HOSTS_MAX = 64
 """Limit on the hosts of one page."""
 PAGE_BYTES_MAX = 200_000
 REASON_LENGTH_MAX = 400
-SSH_OUTDATED = "its SSH configuration is incomplete or out of date (sudo certmesh ssh enable)"
+SSH_OUTDATED = "its SSH configuration is incomplete or out of date"
 REVOKED = "the deployed certificate was revoked"
 NOT_GRANTED = "the CA has no grant for it, as after a restore or a failover"
 
@@ -234,6 +233,7 @@ def _apply_objections(
             + (f" ({truncate(entry.detail, REASON_LENGTH_MAX)})" if entry.detail else ""),
             hint=Action(command, host).text,
             command=command,
+            advice="",
             summary=f"{subject} uses a revoked certificate" if entry.detail else "",
         )
     if is_granted or (entry.state in {"failed", "stale"} and entry.step != "issue"):
@@ -352,7 +352,9 @@ def _describe_service(
     )
     problem = _describe_service_problem(report, now)
     summary = ""
-    if problem and _quotes_error(report):
+    if state == "waiting" and deployments.is_service_down(report):
+        summary = f"service {report.label} on {host} is stopped or does not answer"
+    elif problem and _quotes_error(report):
         plain = _describe_service_problem(report, now, with_detail=False)
         summary = f"service {report.label} on {host} {plain}"
     action = _suggest_service_remedy(host, report, state, is_new=is_new, can_edit=can_edit)
@@ -373,6 +375,7 @@ def _describe_service(
         hint=truncate(action.text, TEXT_LENGTH_MAX) if problem else "",
         summary=summary,
         command=action.command if problem else "",
+        advice=action.advice[:TEXT_LENGTH_MAX] if problem and action.command else "",
     )
 
 
@@ -398,16 +401,14 @@ def _suggest_service_remedy(
     if state == "expired":
         return Action(renewal, host)
     if is_new and report.step == "probe":
-        return Action(
-            advice="configure and reload the server; to try again and see what it "
-            f"lacks: {edit}, on {host}"
-        )
+        return Action(edit, host, "configure and reload the server; to see what it lacks")
     if report.fails_crl_test:
         return Action(advice=_suggest_crl_remedy(host, report, edit))
     if state == "stale":
         files = report.place or "the service's files"
-        check = f"check that each name has a site that reads {files}"
-        return Action(advice=f"on {host}, {check}, then run {renewal}")
+        return Action(
+            renewal, host, f"check that each name has a site that reads {files}, then run"
+        )
     if state != "waiting":
         return Action(renewal, host)
     if deployments.is_service_down(report):
@@ -475,7 +476,7 @@ def _describe_ssh(
         state = "expired"
     elif report.serial in revoked:
         state = "revoked"
-    fault, hint = _split_ssh_advice(detail, host)
+    fault, action = report.fault or detail, _suggest_ssh_remedy(host, report, revoked)
     return deployments.Deployment(
         host=host,
         kind="ssh",
@@ -486,14 +487,15 @@ def _describe_ssh(
         serial=report.serial,
         not_after=not_after,
         problem=truncate(f"SSH on {host}: {fault}", TEXT_LENGTH_MAX) if detail else "",
-        hint=hint,
+        hint=truncate(action.text, TEXT_LENGTH_MAX) if detail else "",
+        command=action.command if detail else "",
     )
 
 
-def _split_ssh_advice(detail: str, host: str) -> tuple[str, str]:
-    """Separate the hint that ends a host's report, in parentheses, and say where to follow it."""
-    found = re.fullmatch(r"(.+?) \(([^()]*\b(?:sudo|certmesh|ssh-keygen) [^()]+)\)", detail)
-    if found is None:
-        return detail, ""
-    origin = f"on {host}: "
-    return found[1], truncate(origin + found[2].removeprefix(origin), TEXT_LENGTH_MAX)
+def _suggest_ssh_remedy(host: str, report: SSHHostReport, revoked: frozenset[str]) -> Action:
+    if report.fault != report.detail:
+        origin = f"on {host}: "
+        return Action(advice=origin + report.hint.removeprefix(origin))
+    if report.detail or report.serial in revoked:
+        return Action()
+    return Action("certmesh ssh enable", host)

@@ -172,11 +172,15 @@ class Deployment(Body, frozen=True):
     summary: ids.Text = ""
     """`problem` without the underlying error, if it quotes one."""
     command: ids.Text = ""
-    """The command to run on `host`, if `hint` says nothing else."""
+    """The command to run on `host`, if `hint` ends with one."""
+    advice: ids.Text = ""
+    """What `hint` says before `command`, if there is a command."""
 
     @property
     def action(self) -> Action:
-        return Action(self.command, self.host) if self.command else Action(advice=self.hint)
+        if self.command:
+            return Action(self.command, self.host, self.advice)
+        return Action(advice=self.hint)
 
     @property
     def warning(self) -> str:

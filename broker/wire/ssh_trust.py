@@ -110,7 +110,7 @@ class SSHHostReport(Body, frozen=True):
     CA and checks our user KRL. `uses_user_krl` is `yes` only if that holds for every connection,
     so a revocation is enforced only where it is `yes`. `detail` explains a `no`. `allow` is null
     from an older node, or if there are too many.
-    `hint` repeats the advice at the end of `detail` if the state is `failed`.
+    `hint` repeats the advice at the end of `detail`. Up to 0.4.0, only a failure has one.
     `state` is that of the host certificate alone, and `verdict` that of the whole setup. It is null
     from an older node, and before the first check. So is `not_after`, the certificate's expiry.
     """
@@ -129,6 +129,11 @@ class SSHHostReport(Body, frozen=True):
     hint: ids.Text = ""
     verdict: ids.DeploymentState | None = None
     not_after: ids.UnixSeconds | None = None
+
+    @property
+    def fault(self) -> str:
+        """`detail` without `hint`."""
+        return self.detail.removesuffix(f" ({self.hint})")
 
 
 UNCHECKED = SSHHostReport("unknown")

@@ -59,6 +59,7 @@ class SSHHostMaintainer:
         self._sshd: sshd.Daemon | None = None
         self._confirmed_load_ns = 0
         self._deployment = State()
+        self._deployment_hint = ""
         self._run_id = ""
         self.report = UNCHECKED
 
@@ -112,7 +113,8 @@ class SSHHostMaintainer:
             return report
         state = "stale" if is_ignored and report.state != "failed" else report.state
         detail = f"{usage.problem} ({usage.hint})"[:DETAIL_LENGTH_MAX]
-        return _mark_stale(replace(report, state=state, detail=detail))
+        hint = usage.hint[:DETAIL_LENGTH_MAX]
+        return _mark_stale(replace(report, state=state, detail=detail, hint=hint))
 
     def _get_values_that_trigger_recheck(
         self, setup: SSHSetup, view: SSHTrustView, serial: str
@@ -214,7 +216,10 @@ class SSHHostMaintainer:
         result = self._deploy(server, answer.certificate, previous)
         if result.state == "served" and answer.needs_confirmation:
             self._request(SSHHostKeyBody(key.line, issued.serial, server.proofs))
-        return SSHHostReport(result.state, result.detail, issued.serial, not_after=not_after)
+        hint = self._deployment_hint[:DETAIL_LENGTH_MAX] if result.detail else ""
+        return SSHHostReport(
+            result.state, result.detail, issued.serial, hint=hint, not_after=not_after
+        )
 
     def _deploy(self, server: SSHServer, certificate: str, previous: str) -> Health:
         """Have sshd serve the installed certificate."""
@@ -231,6 +236,7 @@ class SSHHostMaintainer:
             if target.was_reloaded:
                 self._find_sshd(server)
         self._deployment = state if target.was_reloaded else machine.reset_retries(state)
+        self._deployment_hint = target.hint
         return state.health
 
     def _wait(self, wait_ms: int) -> None:

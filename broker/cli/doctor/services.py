@@ -104,6 +104,8 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
             yield Finding("deployments", state, entry.problem, entry.hint, summary=entry.summary)
         elif entry.state == "unknown":
             yield Finding("deployments", "skip", f"{entry.name} has not been checked yet")
+        elif entry.state == "served":
+            yield Finding("deployments", "ok", f"{entry.name} was served at its last probe")
         else:
             yield Finding("deployments", "ok", f"{entry.name} is {entry.state}")
 

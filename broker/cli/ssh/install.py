@@ -206,8 +206,7 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
         if (report := _read_report(setup)) is None:
             return None
         if report.state == "failed":
-            detail = report.detail.removesuffix(f" ({report.hint})")
-            raise ConflictError(f"cannot enable SSH: {detail}", hint=report.hint)
+            raise ConflictError(f"cannot enable SSH: {report.fault}", hint=report.hint)
         view = api.call(GetSSHTrust())
         return view if any(ca.pin == view.pin for ca in view.trust.anchors.authorities) else None
 

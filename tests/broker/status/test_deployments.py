@@ -379,6 +379,20 @@ def test_new_site_behind_another_sites_port_has_time_to_be_configured(mesh: InPr
     assert list_notified_events(mesh["atlas"]) == [("served.mismatch", "nas")]
 
 
+def test_stopped_service_has_its_error_in_the_detail(mesh: InProcessMesh) -> None:
+    report(mesh, replace(issue(mesh), state="installed", step="probe", detail="port 443: refused"))
+    (problem,) = (p for p in get_status(mesh["atlas"]).problems if p.code == "service.waiting")
+    assert ("refused" in problem.summary, problem.detail) == (False, "port 443: refused")
+
+
+def test_remedy_with_advice_has_its_command_in_a_field(mesh: InProcessMesh) -> None:
+    report(mesh, deployed := issue(mesh))
+    report(mesh, fail(deployed, "probe"))
+    (action,) = (p.action for p in get_status(mesh["atlas"]).problems if p.code == "service.stale")
+    assert (action.command, action.host) == ("certmesh cert renew wiki", "nas")
+    assert action.advice
+
+
 def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
     atlas, deployed = mesh["atlas"], issue(mesh)
     down = replace(deployed, state="installed", step="probe", detail="the port is closed")
@@ -711,18 +725,19 @@ def test_rejoined_host_is_told_the_grant_that_its_service_had(mesh: InProcessMes
 
 
 @pytest.mark.parametrize(
-    ("detail", "remedy"),
+    ("fault", "hint", "remedy"),
     [
-        ("", "on nas: sudo certmesh ssh enable"),
-        ("sshd is stale (sudo systemctl reload ssh)", "on nas: sudo systemctl reload ssh"),
-        ("no key (as root: ssh-keygen -A)", "on nas: as root: ssh-keygen -A"),
-        ("revoked (on nas: sudo rm key; certmesh up)", "on nas: sudo rm key; sudo certmesh up"),
-        ("cannot write the list (disk full)", "on nas: sudo certmesh doctor"),
+        ("", "", "on nas: sudo certmesh ssh enable"),
+        ("sshd is stale", "edit a (b), then reload", "on nas: edit a (b), then reload"),
+        ("no key", "as root: ssh-keygen -A", "on nas: as root: ssh-keygen -A"),
+        ("revoked", "on nas: sudo rm key; certmesh up", "on nas: sudo rm key; sudo certmesh up"),
+        ("cannot write the list (disk full)", "", "on nas: sudo certmesh doctor"),
     ],
 )
-def test_remedy_for_ssh_of_another_host_names_that_host(mesh, detail, remedy):
+def test_remedy_for_ssh_of_another_host_names_that_host(mesh, fault, hint, remedy):
+    detail = f"{fault} ({hint})" if hint else fault
     certify_host(mesh, "nas", make_ssh_public_key())
-    report_ssh(mesh["nas"], SSHHostReport("failed", detail))
+    report_ssh(mesh["nas"], SSHHostReport("failed", detail, hint=hint))
     mesh.run(6_000)
     problems = mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView).problems
     problem = next(p for p in problems if p.code == "ssh.host_setup")

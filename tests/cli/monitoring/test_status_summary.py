@@ -140,7 +140,12 @@ def test_survival_mentions_ocsp_only_if_clients_would_miss_it(
 def test_member_does_not_vouch_for_a_standby() -> None:
     desk = node(host="desk", role="member", key_holders=(endpoint(), endpoint("nas")))
     found = survival.describe(status(node=desk, standbys=()))
-    assert (found.tone, found.hint) == ("plain", "certmesh status, on atlas")
+    assert (found.tone, found.action.text) == ("plain", "certmesh status, on atlas")
+
+
+def test_member_does_not_rule_out_a_restore() -> None:
+    desk = node(host="desk", role="member", key_holders=(endpoint(),))
+    assert "survive" not in survival.describe(status(node=desk, standbys=())).text
 
 
 @pytest.mark.parametrize(("text", "remedy"), [("down", "certmesh ps"), ("down: certmesh ps", "")])

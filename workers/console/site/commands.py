@@ -13,9 +13,8 @@ from broker.wire.problems import Action, HealthProblem
 from workers.console.site.jinja_filters import truncate_text
 
 _SYSTEM_UID_MAX = 999
-_COMMAND = re.compile(r"certmesh (?P<arguments>[\w@%+=./ -]+)(?:, on (?P<host>[\w.-]+))?", re.ASCII)
+_COMMAND = re.compile(r"certmesh (?P<arguments>[\w@%+=./ -]+)", re.ASCII)
 """Allows no shell syntax, because the text can come from another host."""
-_PROSE = re.compile(r" (?:and|or|on|then|there|to|if|shows|certmesh)(?: |$)")
 
 
 class Advice(NamedTuple):
@@ -73,12 +72,9 @@ class Commands:
     def advise_deployment(self, entry: Deployment) -> Advice:
         return self.advise_problem(health.describe_deployment("", entry))
 
-    def advise(self, text: str, hint: str) -> Advice:
-        """Present a message that is no health problem. A hint that is one command can be copied."""
-        command = _COMMAND.fullmatch(hint)
-        if command and not _PROSE.search(command["arguments"]):
-            return Advice(self.shorten(text), command["arguments"], command["host"] or self._host)
-        return Advice(self.shorten(text), note=self.adapt(hint))
+    def advise(self, text: str, action: Action) -> Advice:
+        """Present a message that is no health problem."""
+        return self.advise_problem(HealthProblem("", text, action=action))
 
     def _get_shell(self, host: str) -> hints.Shell:
         return self._shell if host in {"", self._host} else self._shell._replace(options="")

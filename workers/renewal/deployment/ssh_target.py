@@ -19,6 +19,7 @@ class SSHTarget:
     and the new certificate stays installed for that reload.
 
     Attributes:
+        hint: What to do if sshd does not serve the certificate.
         previous_serial: The certificate that sshd served until the reload, or "".
         was_reloaded: Whether sshd was told to reload, after which it may be another process.
     """
@@ -38,6 +39,7 @@ class SSHTarget:
         self._endpoint = _choose_endpoint(server, daemon)
         self._is_served = False
         self._problem = ""
+        self.hint = openssh.ENABLE_HINT
         self.serial = _read_serial(certificate)
         self.previous_serial = ""
         self.was_reloaded = False
@@ -56,19 +58,21 @@ class SSHTarget:
         """Reload sshd if that is safe. Return what prevented it, or ""."""
         daemon, endpoint = self._daemon, self._endpoint
         if daemon is None or not sshd.answers(endpoint):
-            advice = f"check that it runs, then: {openssh.ENABLE_HINT}"
-            return f"sshd does not answer on {endpoint} ({advice})"
+            self.hint = f"check that it runs, then: {openssh.ENABLE_HINT}"
+            return f"sshd does not answer on {endpoint}"
         # A reload would apply someone's unfinished edit, and a restart might not come back.
         files = sshd_usage.read_config(daemon)
         for path in sshd_usage.list_unloaded_changes(self._server, daemon, files):
-            return f"{self._mismatch} (review the change in {path}, then: {daemon.reload_command})"
+            self.hint = f"review the change in {path}, then: {daemon.reload_command}"
+            return self._mismatch
         if self._previous not in {"", self._certificate} and sshd.serves(endpoint, self._previous):
             self.previous_serial = _read_serial(self._previous)
         self.was_reloaded = True
         try:
             sshd.reload(daemon)
         except MeshError as error:
-            return f"{self._mismatch}: {error.detail} ({error.hint or openssh.ENABLE_HINT})"
+            self.hint = error.hint or openssh.ENABLE_HINT
+            return f"{self._mismatch}: {error.detail}"
         return ""
 
     def observe(self, failures: Sequence[HookRun]) -> Observation:
@@ -85,7 +89,7 @@ class SSHTarget:
         is_broken = not self._problem and not (
             self.previous_serial and sshd.serves(self._endpoint, self._previous)
         )
-        description = self._problem or f"{self._mismatch} ({openssh.ENABLE_HINT})"
+        description = f"{self._problem or self._mismatch} ({self.hint})"
         return [ProbeResult(name, "", serial, rollback_helps=is_broken, description=description)]
 
     def roll_back(self, cause: str) -> tuple[str, str]:  # noqa: ARG002 (the protocol)

@@ -208,8 +208,8 @@ def _print_survival(ctx: CLIContext, view: StatusView) -> None:
     # A member never learns the state of the standbys, so that is no news there.
     if outlook.is_known or view.node.role != "member" or ctx.verbose:
         screen.print_wrapped("", outlook.text)
-        if outlook.hint:
-            screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.hint)
+        if outlook.action.text:
+            screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.text)
     if copies := backup_copies.describe(view.backup_copies, view.now):
         screen.print_wrapped("", copies)
     if until is not None and until > view.now and not view.node.put_out:
