@@ -46,6 +46,7 @@ _TOTP_SECRET = "SELECT totp_sequence FROM mesh WHERE id = 1 AND totp_sequence > 
 _FEATURE = "SELECT sequence FROM shared_settings WHERE feature = ?"
 _ROLE = "SELECT role_sequence FROM members WHERE member_id = ?"
 _PROMOTIONS = "SELECT sequence FROM promotions ORDER BY stamp"
+_JOINS_BY_METHOD = "SELECT sequence FROM members WHERE method = ?"
 _REVIEW_EXISTS = "SELECT 1 FROM reviews WHERE review_id = ?"
 _OPEN_REVIEWS = """SELECT r.review_id, r.rule, r.subject, r.kept, r.lost, r.at, r.sequence,
         j.payload
@@ -137,6 +138,13 @@ class MergeQueries(JournalQueries):
     def list_promotions(self) -> list[StampedFact]:
         """Return the records of all promotions, oldest first."""
         return list(self._iter_records_for_query(_PROMOTIONS))
+
+    def find_restored_member_id(self, term: int) -> str | None:
+        """Return the new ID that a restored primary took after its promotion in this term."""
+        for stamp, fact in self._iter_records_for_query(_JOINS_BY_METHOD, (facts.RESTORE_METHOD,)):
+            if stamp.term == term and isinstance(fact, facts.MemberJoined):
+                return fact.member_id
+        return None
 
     def list_name_and_account_change_records(self, holder_id: str) -> list[HistoryRecord]:
         """Return the records that set a certificate holder's names or ended an ACME account.

@@ -10,7 +10,7 @@ from broker.ledger.split_brain_merge_queries import HistoryRecord
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
 from broker.wire.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
-from broker.wire.facts_failover import RECOVERY_CAUSES
+from broker.wire.facts_failover import RECOVERY_CAUSES, RESTORE_CAUSE
 from broker.wire.stamp import LogicalTimestamp
 
 LOCAL_FOLLOWED = "followed:{}"
@@ -40,6 +40,8 @@ def list_successions(ledger: Ledger) -> list[Succession]:
             is_failure = is_abrupt and former_id != fact.member_id and not ledger.is_shared
             successions.append(Succession(stamp, fact, former_id, is_failure))
             former_id = fact.member_id
+            if fact.cause == RESTORE_CAUSE:
+                former_id = ledger.find_restored_member_id(stamp.term) or former_id
     return successions
 
 

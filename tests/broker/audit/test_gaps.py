@@ -161,8 +161,14 @@ def test_gap_of_a_pair_becomes_the_problem_once_the_former_primary_is_removed(ma
     assert has_gap(birch)
 
 
-def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh):
-    mesh = with_standby(make_mesh("birch"))
+@pytest.mark.parametrize("was_restored", [False, True])
+def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh, was_restored):
+    mesh = make_mesh("birch")
+    if was_restored:
+        mesh.run(3_000)
+        mesh._issue_first_primary_certificate(restore(mesh, take_backup(mesh["atlas"].broker)))
+        mesh.run(10_000)
+    with_standby(mesh)
     atlas, birch = mesh["atlas"], mesh["birch"]
     change(mesh)
     head = atlas.broker.ledger.head
