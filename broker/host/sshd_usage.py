@@ -20,6 +20,7 @@ EFFECTS = {
     "TrustedUserCAKeys": "user certificates are refused",
     "AuthorizedPrincipalsFile": "--allow does not decide who can log in",
 }
+NOT_READ = "user certificates are refused, and revoked keys in authorized_keys still work"
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -96,8 +97,9 @@ def _check_directives(config: Config, daemon: sshd.Daemon) -> Usage:
     for keyword, effect in EFFECTS.items():
         user_krl: SSHDirectiveState = "no" if keyword == "RevokedKeys" else "yes"
         if (default := config.find_default(keyword)) is None:
-            problem = f"sshd does not read {openssh.SERVER_DROP_IN}, so {effect}"
-            return Usage(user_ca, user_krl, problem, openssh.ENABLE_HINT)
+            result = effect if uses_ca else NOT_READ
+            problem = f"sshd does not read {openssh.SERVER_DROP_IN}, so {result}"
+            return Usage(user_ca, user_krl, problem, _advise_drop_in(daemon))
         # A value in a Match block overrides the default, wherever that is.
         for entry in (default, *(entry for entry in config.find(keyword) if any(entry.blocks))):
             if openssh.USER_DIRECTIVES[keyword] not in entry.arguments:
@@ -106,3 +108,12 @@ def _check_directives(config: Config, daemon: sshd.Daemon) -> Usage:
                     user_ca, user_krl, problem, f"remove it, then: {daemon.reload_command}"
                 )
     return Usage(user_ca, "yes")
+
+
+def _advise_drop_in(daemon: sshd.Daemon) -> str:
+    """`ssh enable` writes the drop-in again, but does not edit sshd's main file."""
+    planned = read_config(daemon, {openssh.SERVER_DROP_IN: ""})
+    if openssh.SERVER_DROP_IN in planned.paths:
+        return openssh.ENABLE_HINT
+    line = f"Include {openssh.SERVER_DROP_IN}"
+    return f"make `{line}` the first line of {daemon.config_file}, then: {openssh.ENABLE_HINT}"

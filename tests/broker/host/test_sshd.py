@@ -77,6 +77,14 @@ def test_revocation_list_counts_only_if_it_applies_to_every_connection(
     assert host.check() == expected
 
 
+@pytest.mark.parametrize("emptied", ["main", "conf.d/50-certmesh.conf"])
+def test_remedy_adds_the_include_line_only_if_it_is_missing(host, monkeypatch, emptied):
+    monkeypatch.setattr(openssh, "SERVER_DROP_IN", host.directory / "conf.d/50-certmesh.conf")
+    host.write(emptied, "")
+    host.load()
+    assert ("Include" in sshd_usage.check(host.server, host.daemon).hint) == (emptied == "main")
+
+
 def test_files_that_sshd_has_not_loaded_prove_nothing(host: FakeSSHD) -> None:
     loaded_ns = host.load(clock_offset_ns=-(10**9))
     assert host.check() == ("unknown", "unknown")
