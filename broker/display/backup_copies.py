@@ -1,12 +1,22 @@
 """Say which hosts have a copy of the CA's backup, and how old it is. No I/O."""
 
+from broker.display import standby_text
 from broker.display.duration import format_age
 from broker.text import abbreviate_list
 from broker.wire.backup_copies import BackupCopies, CopyHolder
+from broker.wire.node import StatusView
+
+
+def summarize(view: StatusView) -> str:
+    """Return the sentence for `status` and the dashboard, or "" if there is nothing to say."""
+    copies, has_standby = view.backup_copies, bool(standby_text.list_standbys(view.standbys))
+    if copies and copies.mode == "auto" and not copies.holders and has_standby:
+        return ""  # no member could keep one, and the CA is on a second disk anyway
+    return describe(copies, view.now)
 
 
 def describe(copies: BackupCopies | None, now: int) -> str:
-    """Return the sentence for `status` and the dashboard, or "" if there is nothing to say."""
+    """Say who has a copy, or why nobody does. Return "" if copies are not in use."""
     if copies is None:
         return ""
     if held := [_describe_holder(holder, now) for holder in copies.holders if holder.copies]:

@@ -407,15 +407,13 @@ def _suggest_service_remedy(
     if state == "stale":
         files = report.place or "the service's files"
         return Action(
-            renewal, host, f"check that each name has a site that reads {files}, then run"
+            renewal, host, f"check that each name has a site that reads {files}; to try again"
         )
     if state != "waiting":
         return Action(renewal, host)
     if deployments.is_service_down(report):
-        return Action(
-            advice=f"start it on {host}, or look in its log if it is running; if its port has "
-            f"changed, run {edit} --probe PORT, on {host}"
-        )
+        advice = "start it, or look in its log if it is running; if its port has changed"
+        return Action(f"{edit} --probe PORT", host, advice)
     return Action("certmesh cert list", host)
 
 
@@ -493,9 +491,9 @@ def _describe_ssh(
 
 
 def _suggest_ssh_remedy(host: str, report: SSHHostReport, revoked: frozenset[str]) -> Action:
-    if report.fault != report.detail:
-        origin = f"on {host}: "
-        return Action(advice=origin + report.hint.removeprefix(origin))
-    if report.detail or report.serial in revoked:
+    if not report.detail:
+        return Action() if report.serial in revoked else Action("certmesh ssh enable", host)
+    if report.fault == report.detail:
         return Action()
-    return Action("certmesh ssh enable", host)
+    origin = f"on {host}: "
+    return Action(advice=origin + report.hint.removeprefix(origin))

@@ -401,7 +401,7 @@ def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
         report(mesh, state)
         advance_clock_and_check_alerts(mesh, ROUTINE_S * 600)
     assert list_notified_events(atlas) == [("served.mismatch", "nas")]
-    assert "start it on nas" in list_warnings(atlas)[0]
+    assert "--probe PORT, on nas" in list_warnings(atlas)[0]
     assert "timed out" in list_notifications(atlas)[0].detail
     report(mesh, deployed)
     assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
@@ -729,6 +729,7 @@ def test_rejoined_host_is_told_the_grant_that_its_service_had(mesh: InProcessMes
     [
         ("", "", "on nas: sudo certmesh ssh enable"),
         ("sshd is stale", "edit a (b), then reload", "on nas: edit a (b), then reload"),
+        ("sshd is stale", "sudo certmesh ssh enable", "on nas: sudo certmesh ssh enable"),
         ("no key", "as root: ssh-keygen -A", "on nas: as root: ssh-keygen -A"),
         ("revoked", "on nas: sudo rm key; certmesh up", "on nas: sudo rm key; sudo certmesh up"),
         ("cannot write the list (disk full)", "", "on nas: sudo certmesh doctor"),

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from broker.display import survival
+from broker.display import backup_copies, survival
 from broker.runtime.exit_codes import Exit
 from broker.wire.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
 from tests.support.cli import sample_views
@@ -37,6 +37,13 @@ def test_ambiguous_choice_is_refused(certmesh, choice):
 def test_lone_primary_is_called_restorable_only_with_a_usable_copy(copies):
     view = sample_views.status(standbys=(), backup_copies=copies)
     assert ("restore" in survival.describe(view).text) == (copies is KEPT)
+
+
+@pytest.mark.parametrize("has_standby", [False, True])
+def test_lack_of_a_keeper_is_mentioned_only_without_a_standby(has_standby):
+    standbys = (sample_views.standby("nas"),) if has_standby else ()
+    view = sample_views.status(standbys=standbys, backup_copies=BackupCopies("auto"))
+    assert bool(backup_copies.summarize(view)) != has_standby
 
 
 def test_turning_copies_on_names_the_risk_and_any_failure(certmesh, console):

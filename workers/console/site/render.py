@@ -47,7 +47,7 @@ FILTERS: Mapping[str, Callable[..., str]] = {
     "age": format_age,
     "current_command": renamed_commands.to_current,
     "date": format_date,
-    "describe_copies": backup_copies.describe,
+    "describe_copies": backup_copies.summarize,
     "due_in": format_due_in,
     "duration": format_duration,
     "group_digits": group_digits,

@@ -323,7 +323,7 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
         return
     if not guests:
         ctx.screen.print_note(
-            "no devices yet; to add one: certmesh device make NAME, or certmesh device sign"
+            "no active devices; to add one: certmesh device make NAME, or certmesh device sign"
         )
         return
     now = wall_clock_s()

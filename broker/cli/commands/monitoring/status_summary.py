@@ -210,7 +210,7 @@ def _print_survival(ctx: CLIContext, view: StatusView) -> None:
         screen.print_wrapped("", outlook.text)
         if outlook.action.text:
             screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.text)
-    if copies := backup_copies.describe(view.backup_copies, view.now):
+    if copies := backup_copies.summarize(view):
         screen.print_wrapped("", copies)
     if until is not None and until > view.now and not view.node.put_out:
         whose = "this host's " if view.node.role == "member" else ""
