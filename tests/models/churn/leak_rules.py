@@ -7,6 +7,7 @@ after a day. Anything else is a leak.
 import re
 from collections.abc import Sequence
 
+from broker.core.state import CHANGES_MAX
 from broker.wire.problems import PROBLEMS_MAX
 from tests.models.churn.resource_measurement import find_entries_that_grew
 from tests.models.churn.simulation import ResourceSnapshot
@@ -26,6 +27,8 @@ CAPS = {
     r"\.failover\.bundle_queries(\[\].*)?$": 4 * 10_000,  # `member_queries.QUERIES_MAX`
     r"\.contacts\._last_contact_ms$": 100_000,  # `leader_heartbeats.CONTACTS_MAX`
     r"\.(found|problem_seen_ms|probe_results\[\]\.problems)$": PROBLEMS_MAX,  # offline members
+    r"\.cursor\.problems$": PROBLEMS_MAX,  # replaced at each assessment
+    r"\.core\.changes$": CHANGES_MAX,
     r"\.witnesses\.": 4_096,
     r"\.core\.meter\.": 12 * 500,  # `runtime.metrics.SERIES_MAX`, each with its buckets
     r"\._log_dedup\._last_reason$": 256,  # `workers.shared.log_dedup.KEYS_MAX`
