@@ -113,7 +113,7 @@ def test_package_replaces_a_running_release_and_survives_a_release_upgrade(tmp_p
         eventually(lambda: not is_crl_test_due(host), hosts.WAIT_S)
         new_kb = measure_idle_memory_kb(host)
         sys.stdout.write(f"idle primary: {old_kb} kB with 0.3.0, {new_kb} kB now\n")
-        assert new_kb <= 0.8 * old_kb
+        assert new_kb <= 0.84 * old_kb  # the limit of 0.4.0 was 0.8, and 0.5.0 may use 5% more
 
         apt = "DEBIAN_FRONTEND=noninteractive apt-get -qy --no-install-recommends full-upgrade"
         done = host.run("sh", "-c", apt, timeout_s=1200)
