@@ -34,6 +34,7 @@ def make_fleet_with_faulty_hosts(mesh: RenewalHarness) -> SimulatedMemberFleet:
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 def test_200_hosts_with_five_minute_certificates_never_expire(home: Path) -> None:
     with open_renewal_harness(home) as mesh:
         fleet = make_fleet_with_faulty_hosts(mesh)
