@@ -265,7 +265,7 @@ def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
         clock = f"the local time is {format_rfc3339(now)}"
         yield build_problem(
             Code.CERTIFICATE_NOT_YET_VALID,
-            "this host's certificate is not yet valid, so peers reject it",
+            "this host's certificate is not yet valid by its clock, so connections to peers fail",
             detail=f"{clock}; if that is correct, {recovery_hint}",
         )
     elif own.state in {"stale", "failed"}:
