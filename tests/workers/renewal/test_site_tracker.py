@@ -23,12 +23,23 @@ from workers.renewal.services.site_tracker import ROUTINE_MS, SiteTracker
 
 PORT, LAN, CHECKED = "tcp://127.0.0.1:8443", "tcp://127.0.0.3:8443", "tcp://a.lan:8443"
 HOUR_MS = 3_600_000
+STARTED = []
+
+
+@pytest.fixture(autouse=True)
+def _record_threads(monkeypatch):
+    """`threading.enumerate` omits a thread that is exiting, although it still counts as alive."""
+
+    def start(thread):
+        threading.Thread.start(thread)
+        STARTED.append(thread)
+
+    monkeypatch.setattr(site_scheduler._Run, "start", start)
 
 
 def finish_tests():
-    for thread in threading.enumerate():
-        if isinstance(thread, site_scheduler._Run):
-            thread.join(30)
+    while STARTED:
+        STARTED.pop().join(30)
 
 
 class Service:
