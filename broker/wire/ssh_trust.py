@@ -132,8 +132,8 @@ class SSHHostReport(Body, frozen=True):
 
     @property
     def fault(self) -> str:
-        """`detail` without `hint`."""
-        return self.detail.removesuffix(f" ({self.hint})")
+        """`detail` without `hint`, which the result of a rollback may follow."""
+        return self.detail.replace(f" ({self.hint})", "")
 
 
 UNCHECKED = SSHHostReport("unknown")
