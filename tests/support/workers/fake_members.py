@@ -44,6 +44,7 @@ from broker.wire.mesh_api import (
 )
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.renewal import CertificateInstallReply, RekeyCSRReply
+from tests.support.asyncio_server import stop_listening
 from tests.support.polling import PATIENCE_S
 from workers.renewal.key_proof import sign_csr_ownership_proof
 from workers.shared.certificates.key import make_key_and_csr
@@ -206,7 +207,7 @@ class FakeMembers:
         self.port = int(server.sockets[0].getsockname()[1])
         self._bound.set()
         self._loop.run_forever()
-        server.close()
+        self._loop.run_until_complete(stop_listening(server))
         self._loop.run_until_complete(self._close_connections())
         self._loop.close()
 

@@ -1,11 +1,16 @@
 """Tests of the fault harness: seeded plans, the convergence check and the report."""
 
+import gc
+import socket
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 
 from broker.wire.node import MeshView, NodeEndpoint, NodeView
+from tests.support.workers.fake_members import ADDRESS, FakeMembers
+from tests.support.workers.small_ca import SmallCA
 from tests.system.faults.harness.mesh import NAMES, describe_node_disagreement
 from tests.system.faults.harness.report import format_injector_statistics, format_seed_summary
 from tests.system.faults.harness.run import RecoveryTimes, SeedResult
@@ -133,3 +138,19 @@ def test_report_lists_failures_and_recovery_times_of_runs_with_one_fault() -> No
     lines = list(format_injector_statistics([good, both, bad]))
     assert any(line.startswith("kill ") and " 1.50 s" in line for line in lines)
     assert any(line.startswith("cut ") for line in lines)
+
+
+def test_fake_members_close_a_connection_that_arrives_while_they_stop(recwarn):
+    with socket.socket() as client, FakeMembers(SmallCA().root) as members:
+        loop = members._loop
+
+        def connect_and_stop():
+            client.connect((ADDRESS, members.port))
+            loop.call_soon(loop.stop)  # in the iteration that accepts the connection
+
+        with patch.object(loop, "close"):
+            loop.call_soon_threadsafe(connect_and_stop)
+            members._thread.join()
+    loop.close()
+    gc.collect()
+    assert [str(one.message) for one in recwarn] == []

@@ -6,6 +6,8 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
+from tests.support.asyncio_server import stop_listening
+
 Address = tuple[str, int]
 
 CHUNK_BYTES = 65_536
@@ -77,7 +79,7 @@ class TCPProxy:
         finally:
             self._bound.set()
         self._loop.run_forever()
-        server.close()
+        self._loop.run_until_complete(stop_listening(server))
         self._loop.run_until_complete(self._cancel_tasks())
         self._loop.close()
 
