@@ -5,12 +5,15 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.faults.shim.preload_libraries import needs_compiler
+from tests.support.polling import eventually
 from tests.support.ports import reserve_ports
+from tests.system.faults.harness.mesh import START_S, SupervisedMesh
+from tests.system.faults.harness.run import take_node_ledger_snapshot
 from tests.system.faults.harness.schedule import InjectorWeight, generate_fault_plan
 from tests.system.faults.harness.seed_runner import MeshProvider, SeedRunner
 from tests.system.faults.injectors.registry import get_all_injectors
 
-PORT = reserve_ports(20)
+PORT = reserve_ports(30)
 TIMEOUT_FACTOR = 4.0
 """Timeouts are scaled because tests share the machine. Measure with `make faults` when idle."""
 SINGLE_NODE_SEEDS = (
@@ -81,3 +84,19 @@ def test_three_nodes_keep_invariants_under_fault(
     (covers fault 26, fault 29) (covers guarantee P1, guarantee P5, guarantee P6)
     """
     run_single_fault_seed(three_node_mesh, name, seed, 3)
+
+
+def test_mesh_is_healthy_only_when_the_former_primary_has_its_own_writes_again(request):
+    mesh = SupervisedMesh.create(2, PORT + 20)
+    request.addfinalizer(mesh.stop_and_delete_nodes)
+    atlas, birch = mesh.nodes
+    for proxy in atlas.proxies + birch.proxies:
+        proxy.cut()
+    atlas.certmesh("invite", "create", "nas")
+    birch.certmesh("standby", "promote", "--force", "--yes")
+    for proxy in atlas.proxies + birch.proxies:
+        proxy.restore_normal_forwarding()
+    eventually(lambda: not mesh.find_unhealthy_reason(), within_s=START_S)
+    for node in mesh.nodes:
+        invites = take_node_ledger_snapshot(node, mesh).invites.values()
+        assert "nas" in {host for host, _, _ in invites}, node.name

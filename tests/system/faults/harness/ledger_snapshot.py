@@ -75,6 +75,12 @@ def take_ledger_snapshot(node: str, ledger: Path, crl: bytes | None) -> LedgerSn
         return LedgerSnapshot(node, error.detail)
 
 
+def count_unmerged_rows(ledger: Path) -> int:
+    """Count the rows that a former primary has set aside and not yet received back."""
+    with contextlib.closing(connect(ledger)) as db:
+        return db.execute("SELECT count(*) FROM archive WHERE adopted = 0").fetchone()[0]
+
+
 def _copy_ledger(ledger: Path, copy: Path) -> None:
     with (
         contextlib.closing(connect(ledger)) as source,

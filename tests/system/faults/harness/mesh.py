@@ -25,6 +25,7 @@ from broker.wire.node import Membership, NodeView, StatusView
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.system.faults.harness.http_probe import HTTPRequest, HTTPTarget, send_request
+from tests.system.faults.harness.ledger_snapshot import count_unmerged_rows
 from tests.system.faults.harness.tcp_proxy import TCPProxy
 from workers.shared.certificates.root import load_pinned_root_der
 
@@ -171,13 +172,24 @@ class SupervisedMesh:
         """Return why the mesh is not healthy, or an empty string if it is.
 
         Healthy means one primary that all nodes follow, standbys that have its whole journal, the
-        same trust bundle everywhere, and no warnings on any node.
+        same trust bundle everywhere, no merge in progress, and no warnings on any node.
         """
         views = self.fetch_node_views()
         if silent := [name for name, view in views.items() if view is None]:
             return f"no answer from {', '.join(silent)}"
         known = {name: view for name, view in views.items() if view is not None}
-        return describe_node_disagreement(known) or self._first_status_warning()
+        return (
+            describe_node_disagreement(known)
+            or self._find_pending_merge()
+            or self._first_status_warning()
+        )
+
+    def _find_pending_merge(self) -> str:
+        """A former primary's journal already matches while its own rows are still set aside."""
+        for node in self.ca_key_holder_nodes:
+            if count := count_unmerged_rows(node.paths.ledger):
+                return f"{node.name} has {count} rows to merge"
+        return ""
 
     def _first_status_warning(self) -> str:
         for node in self.nodes:
