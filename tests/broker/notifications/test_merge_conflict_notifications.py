@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+from broker.wire.base import Reply
+from broker.wire.end_access import EndAccess
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
@@ -14,6 +16,7 @@ from tests.support.mesh.notification_helpers import (
     mesh_with_notifications,
     run_notification_checks,
 )
+from tests.support.revocation.clients import issue
 
 
 def set_leaf_lifetime_policy(node: InProcessNode, days: int) -> None:
@@ -77,3 +80,21 @@ def test_split_brain_merge_conflict_sends_no_notification_if_settings_exclude_it
         create_policy_conflict(mesh)
         assert list_merge_review_notifications(mesh["birch"]) == []
         assert mesh["birch"].broker.ledger.count_open_conflict_reviews() == 1
+
+
+def test_access_that_only_the_former_primary_knew_is_alerted_after_the_merge(home):
+    """This is why an ending is recorded even if it matches nothing."""
+    with mesh_with_notifications(home, "birch", "cedar") as mesh:
+        mesh.nominate_standby("birch")
+        atlas, birch = mesh["atlas"], mesh["birch"]
+        mesh.partition("atlas", "birch")
+        issue(atlas.broker, "anna")
+        atlas.down = True
+        mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+        birch.ask(Service.CONSOLE, EndAccess("anna", operator="op"), Reply)
+        atlas.down = False
+        mesh.cuts.clear()
+        mesh.run(15_000)
+        run_notification_checks(mesh)
+        [detail] = list_merge_review_notifications(birch)
+        assert "anna" in detail
