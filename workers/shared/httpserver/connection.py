@@ -33,6 +33,8 @@ TLS_CLOSE_TIMEOUT_S = 0.25
 
 A peer that pools connections does not read it and would delay shutdown.
 """
+FIRST_REQUEST_WAIT_S = 1.0
+"""At shutdown, how long a new connection has to send its request."""
 LINGER_S = 1.0
 """How long to keep reading a rejected body, so that a TCP reset does not discard the response."""
 
@@ -132,11 +134,6 @@ class Connection(web.RequestHandler):
         return self._open_transport is not None
 
     @property
-    def is_closing(self) -> bool:
-        """Whether the connection will close after the current response."""
-        return self._is_closing
-
-    @property
     def is_idle(self) -> bool:
         """Whether no request is being handled."""
         return not (self._handling or self._request_in_progress or self._messages)
@@ -179,6 +176,8 @@ class Connection(web.RequestHandler):
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
         """Send a response, and abort the connection if the client does not read it in time."""
+        if self._is_closing:
+            resp.force_close()
         deadline = self._loop.call_later(self._limits.answer_s, self.abort)
         try:
             return await super().finish_response(request, resp, start_time)
@@ -188,10 +187,17 @@ class Connection(web.RequestHandler):
     def close_gracefully(self) -> None:
         """Close after the current response, or now if the connection is idle.
 
-        A long poll is canceled. aiohttp's own `close` would leave an idle connection's transport
-        open.
+        A long poll is canceled. A new connection may still send its first request, because clients
+        retry only on a connection that they have reused.
         """
         self._cancel_long_poll()
+        if self.has_sent_request:
+            self._close_when_idle()
+        else:
+            self._loop.call_later(FIRST_REQUEST_WAIT_S, self._close_when_idle)
+
+    def _close_when_idle(self) -> None:
+        """Unlike aiohttp's own `close`, this also closes an idle connection's transport."""
         if self._request_in_progress or self._messages:
             self.close()
             return

@@ -107,7 +107,7 @@ class RequestDispatcher:
             response = await self._build_response_or_error(connection, request, request_id)
         finally:
             connection.mark_request_finished()
-        if connection.is_closing or not request.content.is_eof():
+        if not request.content.is_eof():
             # Tell the client to close at once. An unread body must not be parsed as a new request.
             response.force_close()
         return response
