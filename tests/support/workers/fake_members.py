@@ -267,7 +267,8 @@ class FakeMembers:
         except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
             pass  # the client disconnected, or the server is stopping
         finally:
-            writer.close()
+            if not writer.is_closing():  # after a second close, a TLS transport cannot be aborted
+                writer.close()
             # A suspended client never answers the TLS shutdown, so the end must still abort it.
             with suppress(OSError, asyncio.CancelledError):
                 await writer.wait_closed()
