@@ -21,7 +21,9 @@ LOGIN_LEVEL = 4
 """The release that added sign-in, shared settings, forwarding and reusable invites."""
 ROOT_KEY_LEVEL = 5
 """The release that added the shared root key, shared names and hosts' duties."""
-CURRENT_LEVEL = 6
+OWNERS_LEVEL = 6
+"""The release that added owners, replaced kits and members' copies of the backup."""
+CURRENT_LEVEL = 7
 
 _RELEASED_TAGS = {
     BASE_LEVEL: """
@@ -52,6 +54,7 @@ _RELEASED_TAGS = {
         ssh.label_revoked
     """,
     ROOT_KEY_LEVEL: "ca.root_key_declined ca.root_key_shared member.duties_changed",
+    OWNERS_LEVEL: "access.ended access.owner_set backup.copies_set ca.kit_replaced",
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 
