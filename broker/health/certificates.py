@@ -23,7 +23,7 @@ from broker.health.state import HealthState
 from broker.ledger.rows import CertificateRow, MemberRow
 from broker.node import absence
 from broker.policy import expired_grace
-from broker.renewal import local_retry, old_key
+from broker.renewal import local_retry, old_key, refusals
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.units import BACKDATE_S, DAY_S, UnixSeconds
 from broker.wire.ids import Service
@@ -62,6 +62,7 @@ def _iter_suspect_rows(
     soon = UnixSeconds(now + expiry_dates.CRL_WARNING_S)
     by_crl = islice(health.node.presence.iter_members_with_expiring_crl(soon), SCANNED_MAX)
     indexes: tuple[Iterable[tuple[MemberRow, CertificateRow | None]], ...] = (
+        filter(None, (_find_rows(health, member_id) for member_id in [*health.renewal.refusals])),
         health.ledger.list_members_expiring_before(now + 1, SCANNED_MAX),
         health.ledger.list_members_with_renewal_problems(SCANNED_MAX),
         health.ledger.members_due_for_renewal(now, SCANNED_MAX),
@@ -78,7 +79,15 @@ def _is_excused(health: HealthState, member_id: str, now: UnixSeconds) -> bool:
         return False
     row = health.ledger.member(member_id)
     has_failed = row is not None and row.served in _DEPLOYMENT_EVENTS
-    return not has_failed and _has_trusted_key(health, member_id)
+    is_refused = _find_refusal(health, member_id, now) is not None
+    return not has_failed and not is_refused and _has_trusted_key(health, member_id)
+
+
+def _find_refusal(
+    health: HealthState, member_id: str, now: UnixSeconds
+) -> tuple[str, Action] | None:
+    rows = _find_rows(health, member_id)
+    return refusals.find(health.renewal, *rows, now) if rows else None
 
 
 def _has_trusted_key(health: HealthState, member_id: str) -> bool:
@@ -146,12 +155,30 @@ def _describe_expired(health: HealthState, member: MemberListEntry, now: UnixSec
     )
 
 
+def _describe_refusal(member: MemberListEntry, reason: str, action: Action) -> Finding:
+    host = member.host
+    summary = f"{host} has an expired certificate that the CA does not renew: {reason}"
+    notice = Notice("member.expired", member.member_id, host, reason, 0, str(member.not_after))
+    return Finding(
+        Code.MEMBER_EXPIRED,
+        f"{summary}; {action.text}",
+        host,
+        remedy=action.text,
+        summary=summary,
+        action=action,
+        notices=(notice,),
+    )
+
+
 def _iter_reported(
     health: HealthState, member: MemberListEntry, now: UnixSeconds
 ) -> Iterator[Finding]:
     host, entry = member.host, deployments.describe_host(member, now)
     failed = _alert_failure(health, member, member.last_error)
     expiry = _alert_expiry(member, now)
+    if refusal := _find_refusal(health, member.member_id, now):
+        yield _describe_refusal(member, *refusal)
+        return
     if entry.state == "expired":
         yield _describe_expired(health, member, now)
         return

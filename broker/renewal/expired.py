@@ -27,11 +27,12 @@ from broker.pki.chain import (
 )
 from broker.pki.csr import parse_csr
 from broker.policy import expired_grace
-from broker.renewal import old_key
+from broker.renewal import old_key, refusals
 from broker.renewal.handlers import renew_on_member_request
 from broker.renewal.state import RenewalState
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.units import UnixSeconds
 from broker.wire import renewal_proofs
 from broker.wire.facts import PeerCertificateRejected
 from broker.wire.ids import Service
@@ -63,7 +64,7 @@ def renew_expired_certificate(
     renewal.authority.get_unlocked_issuer_or_raise()
     renewal.core.limiter.raise_if_expired_renewal_locked_out(request.source, caller.now_ms)
     try:
-        member, certificate = _verify_key_possession(renewal, mesh, request)
+        member, certificate = _verify_key_possession(renewal, mesh, request, caller.now)
     except errors.MeshError as error:
         _audit_failed_key_possession_proof(renewal, batch, caller, request, error)
         raise
@@ -72,6 +73,8 @@ def renew_expired_certificate(
         _check_grace_period(mesh, caller, member, certificate)
         old_key.require_revocations_known(renewal, mesh.policy, certificate, caller.now)
     except errors.MeshError as error:
+        if isinstance(error, errors.NotAMemberError):
+            refusals.record(renewal, member, error, caller.now)
         if error.code is not errors.ErrorCode.RENEWAL_NOT_DUE:
             peer = AuthenticatedPeer(
                 certificate.serial,
@@ -90,7 +93,7 @@ def renew_expired_certificate(
 
 
 def _verify_key_possession(
-    renewal: RenewalState, mesh: MeshRow, request: RenewExpiredCertificate
+    renewal: RenewalState, mesh: MeshRow, request: RenewExpiredCertificate, now: UnixSeconds
 ) -> tuple[MemberRow, CertificateRow]:
     """Verify that the certificate's key signed the request, and return its member and record."""
     try:
@@ -103,21 +106,30 @@ def _verify_key_possession(
         ) from None
     record = renewal.ledger.certificate(format_serial(leaf))
     if record is None or record[1].fingerprint != compute_sha256_fingerprint(request.leaf):
+        member = refusals.find_subject_of_lost_certificate(renewal, leaf)
+        if member is not None and _is_signed_by(key, mesh, request):
+            lost = errors.NotAMemberError("the CA has lost the record of its certificate")
+            refusals.record(renewal, member, lost, now)
         raise errors.NotAMemberError(
             "this certificate belongs to no known host", hint="join again: certmesh join INVITE"
         )
-    try:
-        key.verify(
-            request.signature,
-            renewal_proofs.build_expired_cert_statement(mesh.mesh_id, request.leaf, request.csr),
-            _ECDSA,
-        )
-    except InvalidSignature:
+    if not _is_signed_by(key, mesh, request):
         raise errors.BadCredentialError(
             "the request is not signed by the key of the expired certificate",
             hint=old_key.format_rejoin_hint(record[0].host),
-        ) from None
+        )
     return record
+
+
+def _is_signed_by(
+    key: ec.EllipticCurvePublicKey, mesh: MeshRow, request: RenewExpiredCertificate
+) -> bool:
+    statement = renewal_proofs.build_expired_cert_statement(mesh.mesh_id, request.leaf, request.csr)
+    try:
+        key.verify(request.signature, statement, _ECDSA)
+    except InvalidSignature:
+        return False
+    return True
 
 
 def _check_grace_period(

@@ -17,6 +17,9 @@ from broker.wire.facts import PolicyChanged
 from broker.wire.policy import Policy
 
 WITNESS_CANDIDATES_MAX = 64
+WITNESS_ADVICE = (
+    "start a host whose certificate is valid; or revoke every lost host again, and then"
+)
 
 
 def require_trusted(renewal: RenewalState, member: MemberRow, certificate: CertificateRow) -> None:
@@ -31,7 +34,7 @@ def require_trusted(renewal: RenewalState, member: MemberRow, certificate: Certi
     # The DER comes from the roster, so its authority key identifier can be trusted.
     if not any(
         was_leaf_issued_by_key_id(certificate.certificate, get_subject_key_identifier(der))
-        for der in _get_active_issuing_certificates(renewal)
+        for der in get_active_issuing_certificates(renewal)
     ):
         raise errors.NotAMemberError(
             f"the certificate of {member.host} was issued by a CA that has been replaced", hint=hint
@@ -54,7 +57,7 @@ def _is_revoked_outside_journal(renewal: RenewalState, certificate: CertificateR
     return any(key in renewal.node.mesh_view.revocations.omitted for key in keys)
 
 
-def _get_active_issuing_certificates(renewal: RenewalState) -> set[bytes]:
+def get_active_issuing_certificates(renewal: RenewalState) -> set[bytes]:
     """Return the active issuing certificates: the current one and, during a rollover, the other.
 
     The newest bundle is not consulted, because it may predate the end of a rollover.
@@ -77,8 +80,7 @@ def require_revocations_known(
         return
     raise errors.CertificateExpiredError(
         f"the CA was restored, and no other host has told it whether {host} was revoked",
-        hint="start a host whose certificate is valid; or revoke every lost host again, and then "
-        + suggest_remedy(policy, host, now - certificate.not_after),
+        hint=f"{WITNESS_ADVICE} {suggest_remedy(policy, host, now - certificate.not_after)}",
     )
 
 

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Hashable
+from typing import NamedTuple
 
 import msgspec
 
@@ -46,6 +47,14 @@ class HookEventCache(msgspec.Struct):
     crl_stat: tuple[int, ...] = ()
 
 
+class Refusal(NamedTuple):
+    """Why and when the CA refused an expired host, whose newest certificate was then `serial`."""
+
+    detail: str
+    serial: str
+    at: int
+
+
 class RenewalState(Subsystem):
     """State of the renewal subsystem, for members' certificates and this node's own.
 
@@ -63,6 +72,7 @@ class RenewalState(Subsystem):
         was_primary: Whether this node was the active primary at the previous tick.
         outdated: The serial of this node's certificate if it lacks names.
         hook_events: Pending hook events.
+        refusals: See `broker.renewal.refusals`. The keys are member IDs.
     """
 
     core: CoreState
@@ -84,6 +94,7 @@ class RenewalState(Subsystem):
     was_primary: bool = False
     outdated: str = ""
     hook_events: HookEventCache = msgspec.field(default_factory=HookEventCache)
+    refusals: dict[str, Refusal] = msgspec.field(default_factory=dict)
 
     def request_forced_renewal(self) -> None:
         """Have the next renewal worker renew this node's certificate, even if it is not due."""

@@ -14,7 +14,7 @@ from broker.node.presence import (
     is_overdue,
 )
 from broker.policy.renewal_schedule import compute_renewal_due_time
-from broker.renewal import deployment_reports, due_renewals
+from broker.renewal import deployment_reports, due_renewals, refusals
 from broker.roster.state import RosterState
 from broker.units import BACKDATE_S, UnixSeconds
 from broker.wire.expiry_dates import EarliestHostExpiry, find_earliest_expiry
@@ -61,6 +61,7 @@ class MemberSummaryBuilder:
         elif timer_s and state == "new":  # it has only reported to an earlier primary
             is_late = is_overdue(self._roster.node, None, self._silent_s, row, self._now)
             state = "away" if is_late else "timer"
+        refusal = refusals.find(self._roster.renewal, row, certificate, self._now)
         return MemberListEntry(
             host=row.host,
             member_id=row.member_id,
@@ -76,7 +77,7 @@ class MemberSummaryBuilder:
             address=row.endpoint.addresses[0] if row.endpoint.addresses else "",
             sans=row.sans,
             joined_at=UnixSeconds(row.joined_at),
-            last_error=row.last_error,
+            last_error=refusal[0] if refusal else row.last_error,
             delivery=delivery if active else row.served,
             survives_until=end.at if end is not None else None,
             served_detail=row.served_detail,

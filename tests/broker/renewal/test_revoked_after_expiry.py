@@ -1,12 +1,13 @@
 """A revoked host does not return with its old key, even after expiry and a restore."""
 
+import copy
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from broker.clock import wall_clock_s
-from broker.errors import CertificateExpiredError, RevokedError
+from broker.errors import CertificateExpiredError, NotAMemberError, RevokedError
 from broker.units import DAY_S
 from broker.wire.base import Ack
 from broker.wire.ids import Service
@@ -25,6 +26,7 @@ from tests.support.mesh.renewal_after_expiry_helpers import (
     renew_over_mutual_tls,
 )
 from tests.support.mesh.served_certificate_helpers import set_policy
+from tests.support.mesh.storage_failure_helpers import status
 from tests.support.revocation.cluster import Cluster, shortened_limits
 
 Revoke = Callable[[Cluster, EnrolledHost], None]
@@ -158,3 +160,53 @@ def test_operator_can_stand_in_for_a_witness(cluster: Cluster, laptop: EnrolledH
     assert "expired_grace=364d" in refused.value.hint
     set_policy(cluster, PolicyPatch(expired_grace_s=364 * DAY_S))
     assert renew(cluster, laptop)
+
+
+def list_remedies(cluster, host):
+    problems = status(cluster.primary()).problems
+    return [p.action.command for p in problems if (p.code, p.subject) == ("member.expired", host)]
+
+
+def test_restored_ca_shows_that_it_waits_for_a_witness_and_the_remedy_works(cluster, laptop):
+    backup = back_up(cluster)
+    expire(cluster, laptop)
+    cluster["birch"].down = cluster["cedar"].down = True
+    cluster.restore("atlas", backup)
+    assert list_remedies(cluster, "laptop") == ["certmesh ca policy set expired_grace=364d"]
+
+    set_policy(cluster, PolicyPatch(expired_grace_s=364 * DAY_S))
+    assert renew(cluster, laptop)
+
+
+@pytest.mark.parametrize("is_signed", [True, False])
+def test_restored_ca_shows_that_it_lost_an_expired_certificate(cluster, laptop, is_signed):
+    backup = back_up(cluster)
+    set_policy(cluster, PolicyPatch(leaf_lifetime_s=3_600))
+    laptop.install_certificate(renew_over_mutual_tls(cluster.primary().broker, laptop))
+    set_policy(cluster, PolicyPatch(leaf_lifetime_s=30 * DAY_S))
+    expire(cluster, laptop)
+    cluster.restore("atlas", backup)
+    cluster.settle()
+    request = laptop.request(signer=None if is_signed else generate_p256_key())
+    with pytest.raises(NotAMemberError):
+        renew_expired_certificate(cluster.primary().broker, request)
+    is_shown = "certmesh invite create laptop --rejoin" in list_remedies(cluster, "laptop")
+    assert is_shown == is_signed
+
+
+def test_ca_shows_that_it_refuses_a_host_from_an_old_disk_image(cluster, laptop):
+    image, broker = copy.copy(laptop), cluster.primary().broker
+    for _ in range(3):
+        laptop.install_certificate(renew_over_mutual_tls(broker, laptop))
+        peer = peer_from_certificate(laptop.issued, "laptop")
+        report = ReportInstalledCertificate(laptop.issued.serial, "served", "", peer)
+        broker.ask(Service.GATEWAY, report, Ack)
+        cluster.clock.advance(3_600_000)
+        cluster.settle()
+    assert not list_remedies(cluster, "laptop")
+    with pytest.raises(NotAMemberError):
+        renew(cluster, image)
+    assert list_remedies(cluster, "laptop") == ["certmesh invite create laptop --rejoin"]
+
+    renew_over_mutual_tls(broker, laptop)
+    assert not list_remedies(cluster, "laptop")
