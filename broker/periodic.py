@@ -18,7 +18,7 @@ from broker.core.lockout_store import save_failed_auth_attempt_counts
 from broker.core.storage_health import check_disk_full_or_recovered, request_sync_if_offline
 from broker.enrollment.approvals import expire_undecided_join_requests
 from broker.errors import DeadlineError, MeshError
-from broker.failover import fencing, restored_services, role, rollback
+from broker.failover import replacement_poll, restored_services, role, rollback
 from broker.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
 from broker.guests.probes import update_probe_schedule
@@ -182,7 +182,7 @@ class PeriodicTasks:
         merge_own_unreplicated_entries(subsystems.replication, batch, now_ms)
         rollback.check_inherited_head(subsystems.failover, batch, now_ms, batch.now)
         rollback.cancel_superseded_recovery(subsystems.failover, batch, now_ms)
-        fencing.plan_poll(subsystems.failover, batch, now_ms)
+        replacement_poll.plan(subsystems.failover, batch, now_ms)
         restored_services.close_finished_reviews(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)

@@ -31,7 +31,7 @@ from broker.core.logic.lockout import FailedAttemptLimiter
 from broker.core.state import CoreState
 from broker.enrollment.state import EnrollmentState
 from broker.errors import StorageError
-from broker.failover import fencing
+from broker.failover import fencing, replacement_poll
 from broker.failover.handover import resign_as_primary
 from broker.failover.post_restore import load_post_restore_state
 from broker.failover.role import restore_election_from_saved_state
@@ -247,6 +247,7 @@ def _resume_election_role(subsystems: Subsystems) -> None:
     """Resume the last role and run one election step, so a sole primary serves immediately."""
     failover, now_ms = subsystems.failover, boottime_ms()
     restore_election_from_saved_state(failover, now_ms)
+    replacement_poll.hold_until_first_answers(failover)
     batch = Batch(failover.ledger, wall_clock_s(), lambda: subsystems.node.is_active_primary)
     try:
         run_periodic_failover_tasks(failover, batch, now_ms)

@@ -10,7 +10,7 @@ from broker.backup.state import BackupState
 from broker.core.batch import Batch
 from broker.core.caller import DEFERRED, Caller, DeferredReply
 from broker.core.handler import handler
-from broker.failover import fencing, lost_revocations, member_queries, post_restore
+from broker.failover import lost_revocations, member_queries, post_restore, replacement_poll
 from broker.wire import backup as wire
 from broker.wire.base import Ack
 from broker.wire.codec import convert_error_to_reply, encode
@@ -97,17 +97,20 @@ def list_backups(
 
 @handler(by=Service.ROSTER_SYNC)
 def list_members_to_poll_after_restore(
-    backups: BackupState, _batch: Batch, caller: Caller, _request: wire.GetRestorePollPlan
+    backups: BackupState, batch: Batch, caller: Caller, _request: wire.GetRestorePollPlan
 ) -> wire.PostRestoreBundleQueryPlan:
     """Return the members to poll for their newest bundle after a restore."""
+    failover = backups.failover
+    endpoints = post_restore.pick_endpoints_to_poll(failover, caller.now_ms)
+    endpoints = endpoints or member_queries.pick_due_for_fetch(failover, caller.now_ms)
+    if not endpoints and failover.replacement_poll.due:
+        return replacement_poll.take_round(failover, batch, caller)
     return wire.PostRestoreBundleQueryPlan(
         tuple(
             wire.PostRestoreMemberToQuery(
                 endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name
             )
-            for endpoint in post_restore.pick_endpoints_to_poll(backups.failover, caller.now_ms)
-            or member_queries.pick_due_for_fetch(backups.failover, caller.now_ms)
-            or fencing.take_poll(backups.failover)
+            for endpoint in endpoints
         )
     )
 
@@ -131,14 +134,16 @@ def record_member_bundle_after_restore(
         if request.bundle:
             body = verify_trust_bundle_from_peer(backups.authority, request.bundle, caller.now)
     finally:
-        if body is None:
+        if body is None and not replacement_poll.record_answer(
+            failover, batch, request, None, caller
+        ):
             post_restore.record_poll_failure(failover, host)
             member_queries.record_fetch_result(failover, batch, host, answered=False)
     if body is None:
         return Ack()
-    if backups.node.hold_reason():
+    if backups.node.hold_reason() and not request.member_id:
         post_restore.record_poll_answer(failover, batch, host, body, request.bundle)
-    elif not fencing.record_bundle(failover, batch, host, body, caller.now_ms):
+    elif not replacement_poll.record_answer(failover, batch, request, body, caller):
         lost_revocations.recover_from_member_bundle(failover, batch, caller, host, body)
     return Ack()
 

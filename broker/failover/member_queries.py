@@ -111,7 +111,7 @@ def pick_due_for_fetch(failover: FailoverState, now_ms: Millis) -> tuple[NodeEnd
             query.is_pending = False
         else:
             endpoints.append(member.endpoint)
-            failover.fence_poll.asked -= {host}  # this answer is for the recovery
+            failover.replacement_poll.asked -= {host}  # this answer is for the recovery
     return tuple(endpoints)
 
 

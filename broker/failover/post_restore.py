@@ -32,6 +32,12 @@ from broker.wire.roster import SignedTrustBundle, TrustBundleContents, get_bundl
 
 LOCAL_RESTORED = "restored"
 HOSTS_LISTED_MAX = 8
+RESTORE_TERM_STEP = 100
+"""The old machine or a standby may start a few terms before it hears of the restore.
+
+Those must be the lower ones, so that every host ends up following the restored CA. It can merge a
+standby's rows, whereas that standby does not know the restored CA's identity.
+"""
 
 
 def load_post_restore_state(failover: FailoverState) -> None:
@@ -177,7 +183,8 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     assert restore is not None
     assert election is not None
     poll, node, rolled_back = restore.poll, failover.node, restore.mark.rolled_back
-    term = max(election.highest_term, poll.newest.term, restore.mark.term) + 1
+    step = 1 if rolled_back else RESTORE_TERM_STEP
+    term = max(election.highest_term, poll.newest.term, restore.mark.term) + step
     gap = _describe_member_poll_result(restore)
     is_caretaker = rolled_back and election.persisted_state.alone
     services = restore.mark.services

@@ -10,7 +10,7 @@ from broker.authority import root_key
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
-from broker.errors import ConflictError, NotAMemberError
+from broker.errors import ConflictError, NotAMemberError, PeerUnreachableError
 from broker.failover import address_search, clone_detection, fencing, reachability
 from broker.failover.gossip import build_outgoing_gossip, verify_peer_heartbeats_and_journal_head
 from broker.failover.handover import has_prolonged_write_failure
@@ -44,7 +44,7 @@ def plan_failover_probes(
     claim = build_own_role_report(failover, caller.now_ms)
     targets = (
         node.get_other_key_holder_endpoints().values()
-        if membership and node.own_certificate.present
+        if membership and node.own_certificate.present and not node.is_proven_revoked
         else ()
     )
     return wire.FailoverPlan(
@@ -71,6 +71,9 @@ def handle_key_holder_probe(
             a removal, so it must not count as an authentication failure.
         RevokedError: The caller was revoked.
     """
+    if failover.node.is_proven_revoked:
+        # An answer would keep the caller from looking for the machine that has this name now.
+        raise PeerUnreachableError(failover.node.explain_fence())
     is_removed = request.claim.role == "primary" and _is_active_member_without_ca_role(
         failover, request.peer
     )
@@ -110,11 +113,12 @@ def handle_key_holder_probe(
 def _learn_of_restored_primary(
     failover: FailoverState, batch: Batch, caller: Caller, request: wire.KeyHolderProbe
 ) -> None:
-    """Accept the CA's signed heartbeats from a primary that the shared database does not know.
+    """Take note of a caller that may be a restored primary, which has a new identity.
 
-    A restored primary has a new identity, which a standby on the old database never learns.
+    A standby on the old database never learns that identity, so it accepts the signed heartbeats.
     """
-    node, claim = failover.node, request.claim
+    node, claim, peer = failover.node, request.claim, request.peer
+    address_search.record_lead(failover, peer.host, (peer.address,), by=peer.host)
     if failover.ledger.is_shared and claim.serving and claim.term >= node.term:
         observation = verify_peer_heartbeats_and_journal_head(
             failover, caller.now_ms, request.peer.host, request.gossip

@@ -5,7 +5,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.phases import Phase
 from broker.errors import CALockedError, ConflictError, NotPrimaryError, WithheldError
-from broker.failover import fencing, post_restore
+from broker.failover import fencing, post_restore, recovery_reviews
 from broker.failover.handover import (
     choose_standby_for_handover,
     prepare_for_shutdown,
@@ -61,8 +61,8 @@ def promote_this_node(
             f"{node.host} cannot take over: {reason}",
             hint="only if that host is gone for good: certmesh standby promote --force"
             if failover.ledger.is_shared
-            else "if the primary is running: certmesh standby sync; if it is gone for good, give "
-            "up its last changes: certmesh standby promote --force",
+            else "if the primary is running: certmesh standby sync; if it is gone for good, "
+            f"{recovery_reviews.describe_forced_takeover(node)}: certmesh standby promote --force",
         )
     silent_ms = election.silent_ms(caller.now_ms)
     is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force

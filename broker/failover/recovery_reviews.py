@@ -86,6 +86,18 @@ def list_newer_copies(node: NodeState) -> list[tuple[str, HeldCopy]]:
     ]
 
 
+def describe_forced_takeover(node: NodeState) -> str:
+    """Introduce `standby promote --force`, after any copy with rows that this standby lacks."""
+    copies = list_newer_copies(node)
+    if not copies:
+        return "give up its last changes"
+    host, copy = max(copies, key=lambda one: (one[1].term, one[1].sequence))
+    return (
+        f"restore the newer copy that {host} has in {truncate(copy.path, TEXT_LENGTH_MAX)} on a "
+        "new machine, or give up the changes in it"
+    )
+
+
 def open_for_takeover(failover: FailoverState, batch: Batch) -> None:
     """Open a gap if the promotion just journaled has lost rows, or if no third host can tell."""
     succession = former_primaries.list_successions(failover.ledger)[-1]
@@ -169,6 +181,13 @@ def _iter_checks(ledger: Ledger, row: ConflictReviewRow) -> Iterator[str]:
         yield "ca slot list"  # a failover does not bring back old passphrases
 
 
+def _describe_starting_over(promotion: FailoverPromoted) -> str:
+    steps = "to do so, erase this CA with certmesh ca destroy, and restore the file"
+    if promotion.cause in RECOVERY_CAUSES:
+        return steps
+    return f"{steps}; start it, and confirm with certmesh standby promote --force"
+
+
 def iter_copy_advice(node: NodeState, row: ConflictReviewRow) -> Iterator[str]:
     """Name the copies that were made during a gap."""
     if row.rule not in GAP_RULES or not (row.lost_side and row.kept_side):
@@ -182,7 +201,8 @@ def iter_copy_advice(node: NodeState, row: ConflictReviewRow) -> Iterator[str]:
         if copy.term in terms:
             yield (
                 f"{host} has a newer copy, from {made}; restoring it brings its changes back, "
-                f"but discards those made after the gap; the file is {path}"
+                f"but discards those made after the gap; the file is {path}; "
+                + _describe_starting_over(succession.fact)
             )
         else:
             yield (

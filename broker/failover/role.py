@@ -5,7 +5,7 @@ that role.
 
 A broker that restarts quickly keeps its role, but one that was down for more than half the grace
 period may have been replaced. `broker.runtime.last_tick` records the last tick, which only a
-primary that has a standby needs to do.
+primary that has other hosts needs to do.
 """
 
 from functools import partial
@@ -35,9 +35,11 @@ from broker.wire.work import RenewMember, RequestApproval
 
 
 def can_be_replaced_as_primary(failover: FailoverState) -> bool:
-    """Return whether this node is the primary and another node holds the CA key."""
+    """Return whether this node is the primary, and has a host to ask whether it still is."""
     node = failover.node
-    return node.role == "primary" and bool(node.get_other_key_holder_endpoints())
+    if node.role != "primary":
+        return False
+    return bool(node.get_other_key_holder_endpoints()) or any(node.presence.ids())
 
 
 def is_primary_suspected_down(failover: FailoverState) -> bool:

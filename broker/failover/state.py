@@ -17,10 +17,10 @@ from broker.pki.signed_statements import StatementVerifier
 from broker.processes.state import ProcessRegistry
 from broker.units import Millis
 from broker.wire import signed_statements
+from broker.wire.backup import PostRestoreMemberToQuery
 from broker.wire.base import Body
 from broker.wire.failover_probes import SlotReport
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
-from broker.wire.node import NodeEndpoint
 from broker.wire.notifications import NotifiedAlert
 from broker.wire.problems import HealthProblems
 from broker.wire.replacement import ServiceSteps
@@ -117,12 +117,29 @@ class RestoreProgress(msgspec.Struct):
         return f"{self.cause}; {self.poll.status_text}"
 
 
-class FencePoll(msgspec.Struct):
-    """The members that an isolated primary is about to ask, or has asked, for their bundles."""
+class ReplacementPoll(msgspec.Struct):
+    """Progress of `broker.failover.replacement_poll`.
 
-    at_ms: int = 0
-    due: tuple[NodeEndpoint, ...] = ()
+    Attributes:
+        next_ms: When the next round is due. A new lead can bring it forward to `earliest_ms`.
+        due: The queries that the worker has not taken yet.
+        asked: The members whose answer is outstanding.
+        members_asked: A running count, so that the silent members take turns.
+    """
+
+    next_ms: Millis = Millis(0)
+    earliest_ms: Millis = Millis(0)
+    due: tuple[PostRestoreMemberToQuery, ...] = ()
     asked: frozenset[str] = frozenset()
+    members_asked: int = 0
+
+
+class Sighting(NamedTuple):
+    """Where and when a machine that a restore replaced last answered."""
+
+    address: str
+    at_ms: Millis
+    has_stopped: bool
 
 
 class MemberBundleFetchProgress(msgspec.Struct):
@@ -203,7 +220,10 @@ class FailoverState(Subsystem):
         address_leads: Unconfirmed addresses of a key holder, by its host and that of their source.
         member_contacts: Inbound heartbeats from plain members.
         unreachable_reports: By key holder, the members that cannot reach it.
-        overruled: The key holders whose rejection of this one an operator has overruled.
+        overruled: The key holders whose rejection of this one an operator has overruled. If there
+            is any, no trust bundle stops this node either.
+        sightings: The replaced machines that have answered, by member ID.
+        replaced_leads: Unconfirmed addresses of the replaced machines, by member ID.
         takeover_ms: How long the mesh had no primary before this node took over.
         on_step_down: Callbacks that other subsystems run when this node stops being the primary.
         known_alerts: Callback that returns the alerts already sent to operators.
@@ -222,7 +242,7 @@ class FailoverState(Subsystem):
     )
     stored_election: PersistedElectionState | None = None
     restored: RestoreProgress | None = None
-    fence_poll: FencePoll = msgspec.field(default_factory=FencePoll)
+    replacement_poll: ReplacementPoll = msgspec.field(default_factory=ReplacementPoll)
     bundle_queries: dict[str, MemberBundleFetchProgress] = msgspec.field(default_factory=dict)
     probe_history: dict[str, ProbeHistory] = msgspec.field(default_factory=dict)
     address_leads: dict[tuple[str, str], tuple[str, ...]] = msgspec.field(default_factory=dict)
@@ -233,6 +253,8 @@ class FailoverState(Subsystem):
         default_factory=dict
     )
     overruled: set[str] = msgspec.field(default_factory=set)
+    sightings: dict[str, Sighting] = msgspec.field(default_factory=dict)
+    replaced_leads: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     takeover_ms: int | None = None
     on_step_down: tuple[Callable[[], None], ...] = ()
     known_alerts: Callable[[], tuple[NotifiedAlert, ...] | None] = _default_known_alerts_callback

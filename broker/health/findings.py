@@ -16,7 +16,7 @@ from broker.display.rejoin_hint import describe_rejection, format_rejoin_hint
 from broker.election.phases import Phase
 from broker.enrollment import reusable
 from broker.errors import StorageError
-from broker.failover import post_restore
+from broker.failover import post_restore, recovery_reviews, replaced_machines
 from broker.failover.clone_detection import find_cloned_key_holders, iter_cloned_key_holder_warnings
 from broker.health import (
     causes,
@@ -186,6 +186,7 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
             build_backup_warning(health.backups, at.now),
         ),
     )
+    yield from replaced_machines.iter_problems(health.failover, at.now_ms)
     yield from copy_status.iter_problems(health.backups, at.now)
     yield from filter(None, (make_clock_skew_warning(node, at),))
     yield from expiry.iter_of_ca(health, at.now)
@@ -303,7 +304,8 @@ def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
     action, remedy = _advise_new_address(health), ""
     if get_state_code(unready) == "lagging":
         remedy = f"{causes.PROMOTE} --force"
-        action = Action(remedy, advice=f"{action.text}; if it is gone, give up its last changes")
+        choice = recovery_reviews.describe_forced_takeover(node)
+        action = Action(remedy, advice=f"{action.text}; if it is gone, {choice}")
     elif election.withheld and not unready and not needs_lease:
         remedy = causes.PROMOTE
         action = Action(remedy, advice=f"{action.text}; if it is really down")

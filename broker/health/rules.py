@@ -212,6 +212,7 @@ RULES: Mapping[str, Rule] = {
     Code.PROCESS_VERSION_MISMATCH: Rule("warning", "node", After(per_subject=False), "certmesh ps"),
     Code.RESTORE_CHECKING: Rule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.RESTORE_INCOMPLETE: Rule("warning", "node", _RESTORE, "certmesh host list"),
+    Code.RESTORE_OLD_MACHINE: Rule("warning", "mesh", After(), "certmesh status"),
     Code.RESTORE_PRIMARY_SILENT: Rule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.RESTORE_SERVICES_REVOKED: Rule("warning", "mesh", _RESTORE, "certmesh review list"),
     Code.RESTORE_SUPERSEDED: Rule("warning", "local", _RESTORE, "certmesh standby list"),

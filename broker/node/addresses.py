@@ -82,8 +82,8 @@ def journal_own_endpoint_if_changed(node: NodeState, batch: Batch, actor: str) -
     assert membership is not None
     row = node.ledger.member(membership.member_id)
     endpoint = build_local_endpoint(node, get_mesh_domain(membership))
-    if row is None or not endpoint.addresses:
-        return
+    if row is None or row.state != "active" or not endpoint.addresses:
+        return  # a restore gives up this identity, whose record says where the old machine is
     recorded = row.endpoint  # an address change does not affect names
     endpoint = msgspec.structs.replace(
         endpoint, host=recorded.host, server_name=recorded.server_name

@@ -290,8 +290,9 @@ def _find_member_renewed_after_backup(
     """After a restore, return the active member named in a certificate issued after the backup.
 
     TLS proved that this CA issued it. Without this exception, every member that renewed after the
-    backup would be rejected. It does not cover certificates that members reported as revoked, or
-    that can only have been issued after the restore.
+    backup would be rejected. It does not cover certificates that members reported as revoked. Of
+    those issued after the restore, it covers only the one with which a member first calls, because
+    the member may have followed the old machine until then.
 
     A rollover started after the restore ends the exception, because the CA key may be stolen and
     could forge such a certificate for any member. Legitimate members then have to rejoin.
@@ -308,10 +309,21 @@ def _find_member_renewed_after_backup(
             "restored from, and is no longer accepted because a CA rollover has started",
             hint=f"on the CA: certmesh invite create {peer.host} --rejoin",
         )
-    if peer.not_after > restored_at + mesh.policy.leaf_lifetime_s:
-        return None
     member = node.ledger.member(peer.member_id)
-    return member if member is not None and member.state == "active" else None
+    if member is None or member.state != "active":
+        return None
+    is_older = peer.not_after <= restored_at + mesh.policy.leaf_lifetime_s
+    is_covered = is_older or _is_first_certificate_since(node, member, peer, restored_at)
+    return member if is_covered else None
+
+
+def _is_first_certificate_since(
+    node: NodeState, member: MemberRow, peer: AuthenticatedPeer, restored_at: int
+) -> bool:
+    """Return whether a member from before a restore has shown no other certificate since."""
+    beat = node.presence.get(member.member_id)
+    is_first = beat is None or beat.seen_at < restored_at or beat.served_serial == peer.serial
+    return is_first and member.joined_at <= restored_at
 
 
 def _verify_peer_is_ca_key_holder(

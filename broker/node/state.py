@@ -57,11 +57,15 @@ class AlertDelegationToPrimary(NamedTuple):
 
 @with_schema_name("MeshView")
 class Fence(msgspec.Struct, frozen=True):
-    """The key holder `host` rejects `member_id` as revoked. A rejoin gives this node another ID."""
+    """`host` reports that `member_id` is revoked. A rejoin gives this node another ID.
+
+    `bundle` is the newest signed trust bundle that proves it, if this node has seen one.
+    """
 
     member_id: str = ""
     host: str = ""
     rejection: Rejection = Rejection()
+    bundle: bytes = b""
 
 
 class MeshStateLearnedFromPeers(msgspec.Struct):
@@ -154,6 +158,8 @@ class NodeState(Subsystem):
         is_ca_unlocked: Callback that returns whether the CA key is usable here.
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
         fence: See `broker.failover.fencing`.
+        is_asking_members: Whether this primary waits for the members' word that it was not
+            replaced; see `broker.failover.replacement_poll`.
         own_copies: The backup copies that this node reports in its heartbeats.
         unknown_peers: Hosts with a valid certificate that the roster does not know, each with its
             member ID and the time it was last seen.
@@ -180,6 +186,7 @@ class NodeState(Subsystem):
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
     fence: Fence = Fence()
+    is_asking_members: bool = False
     own_copies: CopyReport | None = None
     unknown_peers: dict[str, tuple[str, UnixSeconds]] = msgspec.field(default_factory=dict)
     clones: CloneDetector = msgspec.field(
@@ -227,8 +234,15 @@ class NodeState(Subsystem):
         is_own = self.membership is not None and self.membership.member_id == self.fence.member_id
         return self.fence.host if is_own else ""
 
+    @property
+    def is_proven_revoked(self) -> bool:
+        """Whether this key holder has seen a signed trust bundle that revokes it."""
+        return bool(self.fenced_by and self.fence.bundle)
+
     def explain_fence(self) -> str:
         """Return why this node must no longer act as the CA, or ""."""
+        if self.is_proven_revoked:
+            return self.fence.rejection.detail
         return self.fenced_by and f"{self.fenced_by} reports that {self.host} was revoked"
 
     def set_initial_membership_and_term(self, membership: Membership) -> None:
@@ -245,6 +259,9 @@ class NodeState(Subsystem):
 
     def set_fence(self, fence: Fence) -> None:
         self.fence = fence
+
+    def set_asking_members(self, *, is_asking: bool) -> None:
+        self.is_asking_members = is_asking
 
     def set_shutdown(self, shutdown: Shutdown) -> None:
         self.shutdown = shutdown
@@ -394,12 +411,16 @@ class NodeState(Subsystem):
     def get_election_inputs(self) -> ElectionInputs:
         """Return the state that the primary election needs, cached until it changes."""
         unready = self._get_reason_cannot_become_primary()
-        held = self.hold_reason() or self.explain_fence()
+        held = self.hold_reason() or self.explain_fence() or self._explain_asking()
         timers = self.presence.timer_ids
         key = (self.ledger.head.hash, self.mesh_view.bundle_bytes, timers, unready, held)
         return self._election_inputs.get(
             key, lambda: self._read_election_inputs(unready, held), may_be_stale=self.is_cut_off
         )
+
+    def _explain_asking(self) -> str:
+        is_asking = self.is_asking_members and self.role == "primary"
+        return "it is asking the other hosts whether it was replaced" if is_asking else ""
 
     def _read_election_inputs(self, unready: str, held: str) -> ElectionInputs:
         head = self.ledger.head
@@ -495,7 +516,7 @@ class NodeState(Subsystem):
         return self.membership
 
     def _explain_why_primary_is_inactive(self) -> str:
-        if held := self.hold_reason():
+        if held := self.hold_reason() or self._explain_asking():
             return held
         if self.handover is not None:
             return f"it is handing over to {self.handover.successor}"

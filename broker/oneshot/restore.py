@@ -61,7 +61,6 @@ from broker.pki.seal import unlock_ca_keys_with_recovery_secret
 from broker.roster import replacement
 from broker.runtime.files import ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
-from broker.settings.loading import names_database
 from broker.settings.sections import Settings
 from broker.text import EncodingError, decode_text
 from broker.wire.backup import BackupOrigin, RestoreParams, RestoreResult
@@ -73,12 +72,6 @@ from broker.wire.replacement import ServiceSteps
 
 WORKDIR_PREFIX = "restoring-"
 SETTINGS_BYTES_MAX = 1_048_576
-DATABASE_TERM_GAP = 100
-"""Terms that a ledger restored from PostgreSQL skips.
-
-A standby that boots later takes the old database's lease before it hears of the restore. Its term
-must be the lower one, so that it yields.
-"""
 
 
 def run_restore_command(settings: Settings, paths: Paths, *, file: Path) -> int:
@@ -244,14 +237,13 @@ def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
     """
     path, header = backup.workdir / LEDGER, backup.header
     assign_new_incarnation_id(path)
-    skipped_terms = DATABASE_TERM_GAP if names_database(_read_settings_file(backup)) else 0
     with closing(Ledger.open(path, node=header.host)) as ledger:
         marker = RestoreMarker(
             at=wall_clock_s(),
             created_at=header.created_at,
             host=header.host,
             digest=header.digest,
-            term=header.term + skipped_terms,
+            term=header.term,
             sequence=header.sequence,
             services=backup.services,
         )

@@ -87,7 +87,7 @@ def get_next_replication_task(
     sync_role_with_roster(failover, batch, caller.now_ms)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
-    if member_queries.has_pending_fetches(failover) or failover.fence_poll.due:
+    if member_queries.has_pending_fetches(failover) or failover.replacement_poll.due:
         return wire.RosterSyncPlan("collect", reason="a member may know of lost revocations")
     if node.membership is None or node.role == "primary":
         return wire.RosterSyncPlan(

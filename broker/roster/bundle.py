@@ -7,7 +7,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.inputs import PeerObservation
 from broker.errors import BundleRejectedError, BusyError, NoMeshError
-from broker.failover import member_queries
+from broker.failover import fencing, member_queries
 from broker.failover.logic import POLL_RETRY_MS
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_bundle_reader, get_primary_endpoint, reject_revoked_peer
@@ -48,7 +48,7 @@ def get_trust_bundle_if_newer(
         reject_revoked_peer(node, batch, caller, request.peer)
         if reason := node.hold_reason():
             raise BusyError(f"{node.host} was {reason}", retry_after_ms=POLL_RETRY_MS)
-    raw, body = bundle.get_or_sign_trust_bundle(roster.authority, batch, caller.now)
+    raw, body = fencing.get_bundle_to_serve(roster.failover, batch, caller.now)
     if body is None:
         return wire.TrustBundleReply(b"", 0, node.term)
     newer = (body.head.term, body.bundle_sequence) > (request.after_term, request.after)

@@ -503,6 +503,8 @@ def _update_primary_endpoint(
     expected = leader.host if leader else (view.primary or membership.primary).host
     if endpoint.host != expected or endpoint.host == node.host:
         return
+    if sender == expected and answer.term < node.term:
+        return  # the machine that a restore replaced has the same name
     if sender != expected and view.primary is not None and view.primary.host == expected:
         # A standby's record may be older than this node's own.
         address_search.record_lead(roster.failover, expected, endpoint.addresses, by=sender)

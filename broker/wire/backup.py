@@ -1,6 +1,8 @@
 """Messages about backups, which are encrypted files that only the recovery kit can open."""
 
-from typing import Literal
+from typing import Annotated, Literal
+
+from msgspec import Meta
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
@@ -176,28 +178,57 @@ class GetRestorePollPlan(Request, frozen=True, tag="plan-collect"):
 
 
 class PostRestoreMemberToQuery(Body, frozen=True):
-    """A member whose trust bundle is fetched after this node was restored from a backup."""
+    """A host whose trust bundle is fetched.
+
+    `member_id` marks a replaced machine or its successor, which share a name. It must present a
+    certificate with that ID, even an expired one, and it is offered this node's bundle.
+    """
 
     host: Host
     addresses: tuple[Text, ...]
     enroll_port: Count
     server_name: Host
+    member_id: Hex = ""
 
 
 class PostRestoreBundleQueryPlan(Reply, frozen=True, tag="collect-plan"):
     """The members to query for their latest trust bundle after a restore from backup.
 
-    The list is empty if no bundle remains to be fetched.
+    The list is empty if no bundle remains to be fetched. `offer` is this node's signed bundle.
+    Nothing waits for a round that `is_routine`, so other work may cut it short.
     """
 
     sources: tuple[PostRestoreMemberToQuery, ...]
+    offer: bytes = b""
+    is_routine: bool = False
 
 
 class SubmitBundleFetchedAfterRestore(Request, frozen=True, tag="note-collected"):
     """Pass the broker a trust bundle fetched from a member after a restore from backup.
 
-    The broker verifies it. An empty `bundle` means that the member did not respond.
+    The broker verifies it. An empty `bundle` means that the member did not respond. `member_id`
+    and `address` repeat those of the query.
     """
 
     host: Host
     bundle: bytes = b""
+    member_id: Hex = ""
+    address: Text = ""
+
+
+OFFER_BYTES_MAX = 96_000
+"""Anyone can offer a bundle, so this is small. It has room for about 1,500 revocations."""
+OfferedBundle = Annotated[bytes, Meta(max_length=OFFER_BYTES_MAX)]
+
+
+class BundleOfferBody(Body, frozen=True):
+    """Body of POST /v1/bundle: a signed trust bundle (msgpack) of this CA."""
+
+    bundle: OfferedBundle
+
+
+class OfferTrustBundle(Request, frozen=True, tag="offer-bundle"):
+    """Exchange bundles between a restored CA and the machine that it replaced."""
+
+    bundle: OfferedBundle
+    source: Text

@@ -401,6 +401,8 @@ class ProblemCode(StrEnum):
     """A restored node is asking the others whether it may be the primary, or what it has lost."""
     RESTORE_INCOMPLETE = "restore.incomplete"
     """Some hosts did not answer after a restore, so changes may be missing."""
+    RESTORE_OLD_MACHINE = "restore.old_machine"
+    """The machine that a restore replaced is running again, and still has the CA key."""
     RESTORE_PRIMARY_SILENT = "restore.primary_silent"
     """A restored node knows of a newer primary, which does not answer."""
     RESTORE_SERVICES_REVOKED = "restore.services_revoked"

@@ -4,6 +4,7 @@ import ssl
 
 from broker.wire import copy_transfer, mesh_api, remote_workers, renewal, roster
 from broker.wire import enrollment as wire
+from broker.wire.backup import OFFER_BYTES_MAX, BundleOfferBody, OfferTrustBundle
 from broker.wire.base import Ack
 from broker.wire.deployments import REPORTS_BYTES_MAX
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
@@ -28,6 +29,7 @@ BUNDLE_VERSION_QUERY = (
     ),
     routes.IntQueryParameter(name="term", summary="Term of the caller's current bundle."),
 )
+OFFER_BODY_BYTES = OFFER_BYTES_MAX * 4 // 3 + 1024
 REKEY_TIMEOUT_MS = 30_000
 INSTALL_TIMEOUT_MS = 120_000
 """If hooks take longer, the caller gets `timeout` and the member reports the result later."""
@@ -201,6 +203,10 @@ def _build_trust_bundle_request(request: routes.HTTPRequest) -> roster.GetTrustB
     return roster.GetTrustBundle(after=sequence, after_term=term, peer=request.caller.peer)
 
 
+def _build_bundle_offer_request(request: routes.HTTPRequest) -> OfferTrustBundle:
+    return OfferTrustBundle(request.get_typed_body(BundleOfferBody).bundle, request.caller.source)
+
+
 def _build_rekey_request(request: routes.HTTPRequest) -> renewal.StartRekey:
     body = request.get_typed_body(mesh_api.RekeyCSRRequestBody)
     return renewal.StartRekey(peer=request.peer, term=body.term, mandate=body.mandate)
@@ -322,6 +328,18 @@ ENROLL_ROUTES = (
         render=logic.build_trust_bundle_response,
         statuses=(200, 304),
         query=BUNDLE_VERSION_QUERY,
+        media=logic.OCTET_STREAM,
+    ),
+    routes.Route(
+        method="POST",
+        path="/v1/bundle",
+        summary="Exchange signed trust bundles, which stops a key holder that was replaced.",
+        body=BundleOfferBody,
+        body_bytes=OFFER_BODY_BYTES,
+        build_request=_build_bundle_offer_request,
+        reply=roster.TrustBundleReply,
+        render=logic.build_trust_bundle_response,
+        statuses=(200, 304),
         media=logic.OCTET_STREAM,
     ),
     routes.Route(

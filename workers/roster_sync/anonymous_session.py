@@ -3,21 +3,28 @@
 It is separate from `post_restore` because importing HTTP and TLS costs an idle process 12 MB.
 """
 
+from cryptography import x509
+
 from broker.errors import PeerUnreachableError
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.peers.parallel_calls import A
-from workers.shared.peers.session import PinnedSession, build_https_urls
+from workers.shared.peers.session import PinnedSession, build_https_urls, require_issued_to_member
 from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 
 
 class SessionWithoutClientCertificate:
-    """Fetches from enrollment ports, verifying each peer's name against the pinned roots."""
+    """Fetches from enrollment ports, verifying each peer's name against the pinned roots.
 
-    def __init__(self, membership: Membership) -> None:
+    With an `owner`, the peer must have that member ID. Its certificate may then have expired,
+    because a machine that was replaced cannot renew it.
+    """
+
+    def __init__(self, membership: Membership, owner: str = "") -> None:
         self._roots = load_trusted_roots(membership)
+        self._owner = owner
 
     def fetch(
         self,
@@ -31,13 +38,20 @@ class SessionWithoutClientCertificate:
     ) -> bytes:
         """Return the response body for `path`. Raises the same errors as `PeerSession.fetch`."""
         assert port == "enroll", "a node without a certificate can only use the enrollment port"
-        assert body is None, "anonymous requests have no body"
         effective_timeout_s = timeout_s or SHORT_TIMEOUT_MS / 1000
         with PinnedSession(
-            *self._roots, server_name=endpoint.server_name, timeout_s=effective_timeout_s
+            *self._roots,
+            server_name=endpoint.server_name,
+            timeout_s=effective_timeout_s,
+            check_peer=self._check_owner,
+            checks_dates=not self._owner,
         ) as session:
             urls = build_https_urls(endpoint.addresses, endpoint.enroll_port, path)
-            return session.fetch(urls, bytes_max)
+            return session.fetch(urls, bytes_max, body)
+
+    def _check_owner(self, der: bytes) -> None:
+        if self._owner:
+            require_issued_to_member(x509.load_der_x509_certificate(der), self._owner)
 
     def call(
         self,

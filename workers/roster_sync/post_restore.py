@@ -1,14 +1,14 @@
-"""After a restore, fetches the newest signed bundle from all members in parallel.
+"""Fetches other hosts' signed bundles in parallel, to learn what followed a backup or an absence.
 
-The restored node has no certificate yet, so it uses the enrollment port, which does not require
-one. Each member's certificate is verified against the root, and the broker verifies the bundles.
+A restored node has no certificate yet, and that of a replaced one is revoked. The calls therefore
+use the enrollment port, which does not require one. Each host's certificate is verified against the
+root, and the broker verifies the bundles.
 """
 
-from collections.abc import Mapping
 from functools import partial
 
 from broker.display.formatting import format_count
-from broker.errors import MeshError
+from broker.errors import MeshError, PeerUnreachableError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
@@ -18,57 +18,69 @@ from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.logic import BUNDLE_BYTES_MAX, PEER_DATA_ERRORS, describe_sync_error
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
 from workers.shared.log_dedup import LogDeduplicator
-from workers.shared.loop import IterationResult, WorkerContext
+from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
+from workers.shared.membership import load_membership
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
 
 BUNDLE_PATH = "/v1/bundle"
 POLL_INTERVAL_MS = 1_000
+INTERRUPT_GRACE_MS = 500
+"""Time that hosts still get to respond after an event has interrupted a routine round."""
+
+Query = backup.PostRestoreMemberToQuery
 
 
 class PostRestoreBundleFetchTask:
-    """After a restore from backup, asks members for their trust bundles.
-
-    The broker names the members. They are polled in parallel, with a shared deadline.
-    """
+    """Asks the hosts that the broker names for their trust bundles, with a shared deadline."""
 
     def __init__(self) -> None:
-        self._fanout: ParallelPeerCaller[str] = ParallelPeerCaller(
+        self._fanout: ParallelPeerCaller[Query] = ParallelPeerCaller(
             _open_session_without_client_cert
         )
         self._log_dedup = LogDeduplicator()
 
     def run(self, ctx: WorkerContext) -> IterationResult:
-        """Poll each member once and pass the responses to the broker."""
+        """Poll each host once, and pass each response to the broker as it arrives."""
         plan = ctx.ask(backup.GetRestorePollPlan(), backup.PostRestoreBundleQueryPlan)
-        sources = {source.host: source for source in plan.sources}
-        if not sources:
+        if not plan.sources:
             return IterationResult(next_in_ms=POLL_INTERVAL_MS, state="restored: waiting")
-        calls = {
-            host: partial(_fetch_trust_bundle_from_member, source)
-            for host, source in sources.items()
-        }
-        answers: Mapping[str, bytes | Exception] = self._fanout.call_peers_in_parallel(
-            calls, ctx, SHORT_TIMEOUT_MS
-        )
-        answered = 0
-        for host, answer in answers.items():
-            if ctx.stopping():
-                break
-            answered += self._submit_fetched_bundle_to_broker(ctx, host, answer)
-        state = f"restored: {answered} of {format_count(len(sources), 'host')} responded"
-        return IterationResult(next_in_ms=POLL_INTERVAL_MS, state=state)
+        accepted: dict[Query, bool] = {}
 
-    def _submit_fetched_bundle_to_broker(
-        self, ctx: WorkerContext, host: str, answer: bytes | Exception
+        def submit(query: Query, answer: bytes | Exception) -> None:
+            accepted[query] = self._submit(ctx, query, answer, is_routine=plan.is_routine)
+
+        calls = {
+            query: partial(_fetch_trust_bundle, ctx.paths, query, plan.offer)
+            for query in plan.sources
+        }
+        # Waiting for a host that is switched off must not delay this node's CRL files.
+        interruptible = InterruptibleWait(ctx, INTERRUPT_GRACE_MS)
+        waiter = interruptible if plan.is_routine else ctx
+        self._fanout.close_idle_sessions_except(set(calls))
+        answers = self._fanout.call_peers_in_parallel(calls, waiter, SHORT_TIMEOUT_MS, submit)
+        for query in () if waiter.stopping() else answers.keys() - accepted.keys():
+            submit(query, answers[query])
+        state = f"{sum(accepted.values())} of {format_count(len(calls), 'host')} responded"
+        return IterationResult(
+            next_in_ms=0 if interruptible.interrupted else POLL_INTERVAL_MS,
+            state="idle" if plan.is_routine else f"asking for bundles: {state}",
+        )
+
+    def _submit(
+        self, ctx: WorkerContext, query: Query, answer: bytes | Exception, *, is_routine: bool
     ) -> bool:
-        """Report one member's bundle, empty on failure. Return whether a bundle was accepted."""
+        """Report one host's bundle, empty on failure. Return whether a bundle was accepted."""
         if isinstance(answer, Exception):
-            self._log_failure(host, answer)
+            if not is_routine:
+                self._log_failure(query.host, answer)
             answer = b""
+        report = backup.SubmitBundleFetchedAfterRestore(
+            query.host, answer[:BUNDLE_BYTES_MAX], query.member_id, query.addresses[0]
+        )
         try:
-            ctx.ask(backup.SubmitBundleFetchedAfterRestore(host, answer[:BUNDLE_BYTES_MAX]), Ack)
+            ctx.ask(report, Ack)
         except PEER_DATA_ERRORS as error:
-            self._log_failure(host, error)
+            self._log_failure(query.host, error)
             return False
         return bool(answer)
 
@@ -82,20 +94,32 @@ class PostRestoreBundleFetchTask:
             log(EventName.ROSTER_REJECTED, source=host, reason=reason)
 
 
-def _open_session_without_client_cert(_paths: Paths, membership: Membership) -> PeerSessionProtocol:
+def _open_session_without_client_cert(
+    _paths: Paths, membership: Membership, owner: str = ""
+) -> PeerSessionProtocol:
     from workers.roster_sync.anonymous_session import SessionWithoutClientCertificate  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
 
-    return SessionWithoutClientCertificate(membership)
+    return SessionWithoutClientCertificate(membership, owner)
 
 
-def _fetch_trust_bundle_from_member(
-    source: backup.PostRestoreMemberToQuery, session: PeerSessionProtocol
+def _fetch_trust_bundle(
+    paths: Paths, query: Query, offer: bytes, session: PeerSessionProtocol
 ) -> bytes:
     endpoint = NodeEndpoint(
-        host=source.host,
-        addresses=source.addresses,
-        enroll_port=source.enroll_port,
+        host=query.host,
+        addresses=query.addresses,
+        enroll_port=query.enroll_port,
         mesh_port=0,
-        server_name=source.server_name,
+        server_name=query.server_name,
     )
-    return session.fetch(endpoint, BUNDLE_PATH)
+    if not query.member_id:
+        return session.fetch(endpoint, BUNDLE_PATH)
+    membership = load_membership(paths)
+    assert membership is not None
+    session = _open_session_without_client_cert(paths, membership, query.member_id)
+    try:
+        return session.fetch(endpoint, BUNDLE_PATH, backup.BundleOfferBody(offer))
+    except PeerUnreachableError:
+        raise
+    except MeshError:  # 0.5.0 takes no offer, but its bundle still shows that it is running
+        return session.fetch(endpoint, BUNDLE_PATH)

@@ -433,6 +433,20 @@ def test_restoring_the_newer_copy_does_not_lead_back_to_the_abandoned_restore(me
     assert "newer copy" not in advice
 
 
+def test_lagging_standby_names_a_newer_copy_before_a_forced_takeover(mesh):
+    mesh.nominate_standby("birch")
+    mesh["birch"].down = True
+    add_device(mesh)
+    newer = mesh.wait_for_copies()
+    mesh["atlas"].down, mesh["birch"].down = True, False
+    mesh.run(15_000)
+    (problem,) = (p for p in status(mesh["birch"]).problems if p.code == "primary.silent")
+    assert newer.digest in problem.action.advice
+    with pytest.raises(errors.WithheldError) as refused:
+        send(mesh["birch"].broker, PromoteNode("ann"))
+    assert newer.digest in refused.value.hint
+
+
 def test_full_disk_of_a_keeper_is_one_problem(mesh, monkeypatch):
     def list_codes():
         return {p.code for p in status(mesh.primary()).problems if p.subject == "birch"}

@@ -12,6 +12,7 @@ from tests.models.revocation.model import Run, generate_key
 from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_mesh import InProcessNode
+from tests.support.mesh.rebuilt_mesh import OLD, RebuiltMesh
 from tests.support.revocation.holders import KINDS, Holder
 
 HEAL_MS = 120_000
@@ -103,6 +104,51 @@ def lose_replies(run: Run) -> None:
     assert delivered not in cluster.read_crl(cluster.primary().host), f"the {kind} lost the merge"
 
 
+def restore_beside_old_machine(run: Run) -> None:
+    """Rebuild the CA while some hosts are off, and start all machines in a random order.
+
+    Once the old machine has stopped, it must never serve again. A host that has followed the
+    rebuilt CA must never go back, and in the end all hosts must follow it.
+    """
+    cluster, rng = run.cluster, run.rng
+    lan = RebuiltMesh(cluster.home, cluster.clock, cluster.nodes, has_mdns=True)
+    for number, host in enumerate(lan.nodes, start=1):
+        lan.move(host, f"10.1.0.{number}")
+    lan.run(HEAL_MS, until=lan.has_converged)
+    lan.has_mdns, others = rng.random() < 0.5, sorted(lan.nodes.keys() - {"atlas"})
+    image = lan.take_image()
+    run.operate(lan["atlas"], rng.choice((0, 3)))
+    cluster.settle()
+    absent = [host for host in others if rng.random() < 0.6]
+    for host in absent:
+        lan[host].down = True
+    new = lan.rebuild(take_backup(lan["atlas"].broker), image)
+    cluster.seen["atlas"] = set()
+    cluster.seed_randomness()
+    run.operate(new, 4)
+    new.down = rng.random() < 0.5
+    order = [key for key, node in lan.nodes.items() if node.down]
+    rng.shuffle(order)
+    run.trace.append(f"atlas is restored; mDNS: {lan.has_mdns}; then these start: {order}")
+    followers, stopped = set(), []
+
+    def has_converged() -> bool:
+        if image.broker.subsystems.node.fenced_by:
+            stopped.append(True)
+        assert not (stopped and lan.is_active_primary(image)), "the old machine serves again"
+        assert not any(lan.follows(host, OLD) for host in followers), "a host went back"
+        followers.update(host for host in others if lan.follows(host, "atlas"))
+        return bool(stopped) and len(followers) == len(others)
+
+    for key in order:
+        lan.boot(key)
+        for _ in range(rng.choice((0, 2, 16))):
+            lan.run(lan.step_ms)
+            has_converged()
+    lan.run(HEAL_MS, until=has_converged)
+    lan.nodes.pop(OLD).broker.ledger.close()
+
+
 def _ensure_standby(run: Run) -> InProcessNode:
     if run.cluster["birch"].role == "member":
         run.cluster.nominate_standby("birch")
@@ -127,4 +173,10 @@ def _prepare_loss(run: Run) -> Callable[[], None]:
     return lose_history
 
 
-MESH_CHANGES = (change_addresses, add_late_member, remove_standby, lose_replies)
+MESH_CHANGES = (
+    change_addresses,
+    add_late_member,
+    remove_standby,
+    lose_replies,
+    restore_beside_old_machine,
+)

@@ -17,8 +17,8 @@ from tests.support.revocation.cluster import Cluster, shortened_limits
 EVENTS_PER_SEED = (1, 1, 1, 2, 3)
 LIST_LIMITS = (1_000, 1, 1_000, 1_000, 2)
 """Two seeds in five run with lists so short that they fill up."""
-FIRST_EVENTS = (*[None] * 7, *MESH_CHANGES)
-"""Four seeds in eleven start with a change of the mesh."""
+FIRST_EVENTS = (*[None] * 7, *MESH_CHANGES, None)
+"""Five seeds in thirteen start with a change of the mesh."""
 MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
 
 

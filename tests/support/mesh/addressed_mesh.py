@@ -63,9 +63,9 @@ class AddressedMesh(InProcessMesh):
         plan = node.ask(Service.FAILOVER, probes.GetFailoverPlan(), probes.FailoverPlan)
         hints = self.hints + tuple(
             probes.DiscoveredMDNSService(
-                host, (self.get_address(host),), 7642, "primary", plan.pin, "1", host
+                other.host, (self.get_address(key),), 7642, "primary", plan.pin, "1", other.host
             )
-            for host, other in self.nodes.items()
+            for key, other in self.nodes.items()
             if self.has_mdns and self.is_active_primary(other)
         )
         answers: dict[NodeEndpoint, probes.HelloAnswer | Exception] = {}
@@ -95,7 +95,7 @@ class AddressedMesh(InProcessMesh):
                 node.ask(Service.HEARTBEAT, report, Ack)
 
     def _get_peer(self, node: InProcessNode) -> roster.AuthenticatedPeer:
-        return replace(node.peer, address=self.get_address(node.host))
+        return replace(node.peer, address=node.broker.settings.node.addresses[0])
 
     def _send_request_to_peer(
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]

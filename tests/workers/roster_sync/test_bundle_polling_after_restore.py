@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from broker.errors import BundleRejectedError
 from broker.runtime.log_events import EventName
@@ -23,7 +24,7 @@ from broker.wire.node import GetNode
 from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.fake_node import FakeNode
-from tests.support.workers.small_ca import SmallCA
+from tests.support.workers.small_ca import SmallCA, derive_member_id
 from tests.support.workers.worker_loop_helpers import (
     get_logged_event_fields,
     make_enrolled_node_view,
@@ -126,6 +127,23 @@ def test_server_with_wrong_name_is_treated_as_unreachable(
     stub_broker.answers[GetRestorePollPlan] = lambda _: PostRestoreBundleQueryPlan((wrong,))
     PostRestoreBundleFetchTask().run(worker_context)
     assert [(note.host, note.bundle) for note in reported_bundles] == [("node-y", b"")]
+
+
+@pytest.mark.parametrize(("takes_offers", "expected"), [(True, b"exchanged"), (False, b"own")])
+def test_replaced_machine_is_offered_the_bundle_and_must_have_the_member_id(
+    worker_context, stub_broker, ca, reported_bundles, takes_offers, expected
+):
+    routes, right, wrong = {PATH: lambda _: b"own"}, derive_member_id("node-m"), "ab" * 16
+    if takes_offers:
+        routes["POST", "/v1/bundle"] = lambda _: b"exchanged"
+    with FakeNode(ca, routes, host="node-m", mutual=False) as node:
+        target = make_restore_poll_target(node, "node-m")
+        queries = tuple(replace(target, member_id=one) for one in (right, wrong))
+        plan = PostRestoreBundleQueryPlan(queries, b"offer", is_routine=True)
+        stub_broker.answers[GetRestorePollPlan] = lambda _: plan
+        PostRestoreBundleFetchTask().run(worker_context)
+    answers = {note.member_id: note.bundle for note in reported_bundles}
+    assert answers == {right: expected, wrong: b""}
 
 
 def test_bundle_rejected_by_broker_is_logged_and_polling_continues(

@@ -27,6 +27,7 @@ from urllib3.exceptions import InsecureRequestWarning
 
 from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
 from broker.errors import MalformedMessageError, PinMismatchError
+from broker.host.remote_clock import NO_CHECK_TIME
 from broker.runtime.paths import Paths
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
@@ -64,6 +65,7 @@ __all__ = [
     "fetch_unverified_root_certificate",
     "fetch_without_tls_verification",
     "load_pinned_root_der",
+    "require_issued_to_member",
 ]
 
 A = TypeVar("A", bound=msgspec.Struct)
@@ -77,6 +79,7 @@ class PinnedSession:
         server_name: The name to verify. None accepts any certificate that chains to a root.
         timeout_s: Timeout for a whole call, across all addresses.
         check_peer: Called with the server's certificate before anything is sent, and may reject it.
+        checks_dates: Whether to reject a certificate that has expired.
     """
 
     def __init__(
@@ -85,9 +88,12 @@ class PinnedSession:
         server_name: str | None = None,
         timeout_s: float = TIMEOUT_S,
         check_peer: PeerCheck | None = None,
+        checks_dates: bool = True,
     ) -> None:
         self._context = create_pinned_root_tls_context(*root_ders)
         self._context.check_hostname = server_name is not None
+        if not checks_dates:
+            self._context.verify_flags |= NO_CHECK_TIME
         self._name = server_name
         self._timeout_s = timeout_s
 
@@ -119,9 +125,13 @@ class PinnedSession:
         )
         return decode_json_response(raw, kind)
 
-    def fetch(self, urls: Sequence[str], bytes_max: int = ANSWER_BYTES_MAX) -> bytes:
-        """GET the raw body from the first reachable URL. Raises like `PeerSession.call`."""
-        request = OutboundRequest("GET", None, self._timeout_s, bytes_max=bytes_max)
+    def fetch(
+        self, urls: Sequence[str], bytes_max: int = ANSWER_BYTES_MAX, body: Body | None = None
+    ) -> bytes:
+        """Return the raw response of the first reachable URL, like `PeerSession.fetch`."""
+        content = None if body is None else msgspec.json.encode(body)
+        method = "GET" if body is None else "POST"
+        request = OutboundRequest(method, content, self._timeout_s, bytes_max=bytes_max)
         return send_to_first_reachable_url(self._session, urls, request)
 
     def post(self, urls: Sequence[str], body: Body, kind: type[A]) -> A:
@@ -299,10 +309,8 @@ class PeerSession:
         leaf = _load_node_certificate(der)
         if is_certificate_revoked(self._credentials.crl_file, leaf):
             raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: revoked")
-        if self._owner and not is_issued_to_member(leaf, self._owner):
-            raise ssl.SSLCertVerificationError(
-                "CERTIFICATE_VERIFY_FAILED: issued to another member"
-            )
+        if self._owner:
+            require_issued_to_member(leaf, self._owner)
 
     def _get_session_for_server(self, server_name: str) -> NoRedirectSession:
         version, context = self._credentials.get_current_tls_context()
@@ -312,6 +320,12 @@ class PeerSession:
         if server_name not in self._sessions:
             self._sessions[server_name] = open_https_session(context, server_name, self._sockets)
         return self._sessions[server_name]
+
+
+def require_issued_to_member(leaf: x509.Certificate, member_id: str) -> None:
+    """Raise `ssl.SSLError` for a certificate with another member ID, even if its name matches."""
+    if not is_issued_to_member(leaf, member_id):
+        raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: issued to another member")
 
 
 def _load_node_certificate(der: bytes) -> x509.Certificate:

@@ -1,0 +1,119 @@
+"""An in-process mesh whose CA is rebuilt while the old machine's disk survives.
+
+The two machines have the same host name, so calls go by address. The old one is `mesh[OLD]`.
+"""
+
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from broker.errors import MeshError, PeerUnreachableError
+from broker.node.ledger_factory import open_local_ledger
+from broker.node.logic.revocations import is_member_revoked
+from broker.periodic import PeriodicTasks
+from broker.runtime.paths import resolve_node_paths
+from broker.subsystems import build_subsystems
+from broker.wire import backup
+from broker.wire.base import Ack
+from broker.wire.ids import Service
+from broker.wire.node import NodeEndpoint
+from broker.wire.roster import GetTrustBundle, TrustBundleReply
+from tests.support.mesh.addressed_mesh import AddressedMesh
+from tests.support.mesh.backup_helpers import restore_node_from_backup
+from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_mesh import InProcessNode
+
+OLD = "old"
+NEW_ADDRESS = "10.1.0.100"
+
+
+def get_member_id(node):
+    return node.broker.subsystems.node.membership.member_id
+
+
+@dataclass(repr=False)
+class RebuiltMesh(AddressedMesh):
+    """`cuts` uses the keys of `nodes`. With `takes_offers` off, the old machine is on 0.5.0."""
+
+    takes_offers: bool = True
+
+    def take_image(self) -> InProcessNode:
+        """Copy the disk of atlas, and return a machine with that copy, which is switched off."""
+        atlas, home = self["atlas"], self.home / OLD
+        shutil.copytree(atlas.broker.paths.home, home, ignore=shutil.ignore_patterns("run"))
+        settings = atlas.broker.settings
+        paths = resolve_node_paths(home / "certmesh.toml", settings)
+        paths.run.mkdir(exist_ok=True)
+        ledger = open_local_ledger(settings, paths, node="atlas")
+        subsystems = build_subsystems(settings, paths, ledger)
+        broker = InProcessBroker(paths, settings, atlas.broker.creation, subsystems)
+        return InProcessNode("atlas", broker, atlas.peer, PeriodicTasks(subsystems), down=True)
+
+    def rebuild(self, file: Path, image: InProcessNode) -> InProcessNode:
+        """Restore atlas at another address, and wait until it serves."""
+        new = restore_node_from_backup(self, file, self["atlas"].broker.creation.recovery)
+        self.nodes[OLD] = image
+        self.move("atlas", NEW_ADDRESS)
+        self.run(60_000, until=lambda: self.is_active_primary(new))
+        shutil.rmtree(new.broker.paths.certificates, ignore_errors=True)
+        self._issue_first_primary_certificate(new)
+        return new
+
+    def boot(self, key: str) -> None:
+        node = self[key]
+        node.restart(lambda: shutil.rmtree(node.broker.paths.broker_runtime_dir, True))
+        node.broker.paths.broker_runtime_dir.mkdir(parents=True, exist_ok=True)
+
+    def follows(self, key: str, primary: str) -> bool:
+        """Return whether a host would renew at the machine `primary`, and has its bundle."""
+        bundle = self[key].broker.subsystems.node.mesh_view.bundle
+        signers = {holder.member_id for holder in bundle.key_holders if holder.role == "primary"}
+        has_address = self.get_primary_addresses(key)[:1] == (self.get_address(primary),)
+        return has_address and signers == {get_member_id(self[primary])}
+
+    def poll_trust_bundles(self, node):
+        request = backup.GetRestorePollPlan()
+        plan = node.ask(Service.ROSTER_SYNC, request, backup.PostRestoreBundleQueryPlan)
+        for query in plan.sources:
+            bundle = b""
+            with suppress(MeshError):
+                bundle = self._fetch_anonymously(node, query, plan.offer)
+            answer = backup.SubmitBundleFetchedAfterRestore(
+                query.host, bundle, query.member_id, query.addresses[0]
+            )
+            with suppress(MeshError):
+                node.ask(Service.ROSTER_SYNC, answer, Ack)
+        return tuple(query.host for query in plan.sources)
+
+    def _fetch_anonymously(self, node, query, offer):
+        server = self._connect(node, query.host, query.addresses, query.server_name)
+        if query.member_id not in {"", server.peer.member_id}:
+            raise PeerUnreachableError("issued to another member")
+        if query.member_id and (self.takes_offers or server is not self[OLD]):
+            request = backup.OfferTrustBundle(offer, self._get_peer(node).address)
+            with suppress(MeshError):
+                return server.ask(Service.GATEWAY, request, TrustBundleReply).bundle
+        return server.ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply).bundle
+
+    def _send_request_to_peer(self, node, target: NodeEndpoint, request, kind):
+        view = node.broker.subsystems.node.mesh_view
+
+        def is_acceptable(server):
+            return not is_member_revoked(server.peer.member_id, view.bundle, view.revocations)
+
+        server = self._connect(
+            node, target.host, target.addresses, target.server_name, is_acceptable
+        )
+        return server.ask(Service.GATEWAY, request, kind)
+
+    def _connect(self, node, host, addresses, server_name, is_acceptable=lambda _server: True):
+        source = next(key for key, other in self.nodes.items() if other is node)
+        for address in addresses:
+            for key, server in self.nodes.items():
+                is_in_dns = self.has_dns and address == server_name and key != OLD
+                is_there = is_in_dns or address == self.get_address(key)
+                answers = is_there and server.host == host and self.can_reach(source, key)
+                if answers and is_acceptable(server):
+                    return server
+        raise PeerUnreachableError("no route")
