@@ -1,7 +1,7 @@
 """Election phases, the transitions between them, and the effects that an election returns.
 
-`TRANSITIONS` is exhaustive: any other transition is a bug. The diagrams in
-docs/reference/phases.md are generated from it.
+`TRANSITIONS` is exhaustive: any other transition is a bug. The tables in
+docs/contributing/phases.md are generated from it.
 """
 
 from enum import StrEnum

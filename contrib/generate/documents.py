@@ -43,13 +43,13 @@ GENERATED_PAGES = (
     DOCS / "reference" / "failover.md",
     DOCS / "reference" / "security.md",
     DOCS / "reference" / "metrics.md",
-    DOCS / "reference" / "phases.md",
     *(
         DOCS / "reference" / f"{name}.md"
-        for name in ("commands", "screens", "settings", "http", "states")
+        for name in ("commands", "errors", "screens", "settings", "http", "states")
     ),
-    DOCS / "contributing" / "messages.md",
-    DOCS / "contributing" / "rights.md",
+    DOCS / "contributing" / "phases.md",
+    ROOT / "tests" / "wire" / "messages.md",
+    ROOT / "tests" / "system" / "rights" / "permissions.md",
 )
 """The pages that contain generated sections."""
 

@@ -13,7 +13,7 @@ from contrib.generate.documents import (
 )
 from contrib.generate.reference import find_undocumented_settings
 
-DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted(ROOT.glob("tests/**/*.md"))]
 
 
 def test_every_section_generator_is_used_by_a_page() -> None:

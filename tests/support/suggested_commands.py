@@ -38,7 +38,7 @@ def find_commands_in_sources() -> Iterator[tuple[str, str]]:
 def find_commands_in_documents() -> Iterator[tuple[str, str]]:
     """Yield (location, arguments) for each command in the docs, alerts and templates."""
     documents = (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *ROOT.glob("contrib/*/*.yml"))
-    pages = (ROOT / "workers").rglob("*.html")
+    pages = (*(ROOT / "workers").rglob("*.html"), *(ROOT / "tests").rglob("*.md"))
     for path in sorted({*documents, *pages}):
         is_block = False
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1):

@@ -1,4 +1,4 @@
-"""Generate the tables in docs/reference/guarantees.md and docs/contributing/faults.md."""
+"""Generate the tables in docs/reference/guarantees.md and tests/system/faults/matrix.md."""
 
 import re
 from collections.abc import Sequence
@@ -20,7 +20,7 @@ from tests.support.safety_rule_mutations import load_safety_rule_mutations
 
 PAGES = (
     ROOT / "docs" / "reference" / "guarantees.md",
-    ROOT / "docs" / "contributing" / "faults.md",
+    ROOT / "tests" / "system" / "faults" / "matrix.md",
 )
 NAMES_MAX = 4
 """Maximum number of tests listed per row. The rest are only counted."""

@@ -1,6 +1,6 @@
 """Find coverage marks such as `(covers faults 26-28, guarantee P9)` in test docstrings.
 
-The numbers refer to docs/contributing/faults.md.
+The numbers refer to tests/system/faults/matrix.md.
 """
 
 import ast

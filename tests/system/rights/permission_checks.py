@@ -43,7 +43,7 @@ def assert_permissions_match_table(
                     mismatches.append(
                         f"{row} by `{caller}`: expected {cell}, got {code or 'success'}"
                     )
-    heading = f"{len(mismatches)} responses differ from docs/contributing/rights.md:"
+    heading = f"{len(mismatches)} responses differ from tests/system/rights/permissions.md:"
     assert not mismatches, "\n".join((heading, *mismatches[:MAX_REPORTED]))
 
 

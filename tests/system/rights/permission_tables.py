@@ -1,4 +1,4 @@
-"""Parse the expected permissions from docs/contributing/rights.md.
+"""Parse the expected permissions from permissions.md.
 
 Each listener's section has two tables. The first defines the columns of the second: the test
 callers in code font, and the error code that `no` stands for.
@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-PAGE = Path(__file__).parents[3] / "docs" / "contributing" / "rights.md"
+PAGE = Path(__file__).with_name("permissions.md")
 _CODE = re.compile(r"`([^`]+)`")
 
 

@@ -1,4 +1,4 @@
-"""Check the broker's sockets against docs/contributing/rights.md."""
+"""Check the broker's sockets against permissions.md."""
 
 import os
 import secrets

@@ -1,4 +1,4 @@
-"""Check the console's listeners against docs/contributing/rights.md, with a real broker."""
+"""Check the console's listeners against permissions.md, with a real broker."""
 
 import base64
 import itertools

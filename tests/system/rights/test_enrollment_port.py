@@ -1,4 +1,4 @@
-"""Check the enrollment port, and rejected mesh connections, against docs/contributing/rights.md.
+"""Check the enrollment port, and rejected mesh connections, against permissions.md.
 
 Certificates that last a few seconds test expiry on open connections, new connections and renewal.
 """

@@ -1,4 +1,4 @@
-"""Check the mutual TLS port of each role against docs/contributing/rights.md."""
+"""Check the mutual TLS port of each role against permissions.md."""
 
 import base64
 import secrets

@@ -1,4 +1,4 @@
-"""Check that every table in docs/contributing/rights.md is used by a test."""
+"""Check that every table in permissions.md is used by a test."""
 
 from pathlib import Path
 
