@@ -1,4 +1,4 @@
-"""Generate the tables and diagrams in the docs from the code.
+"""Generate the tables in the docs from the code.
 
 Run `python -m contrib.generate.documents` to update them.
 """
@@ -80,7 +80,7 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "reasons": lambda: _render_codes_table(Reason, "Reason"),
         "problems": lambda: _render_codes_table(ProblemCode, "Code"),
         "problem-rules": monitoring.render_problem_rules_table,
-        "phases": _render_election_phase_diagram_and_tables,
+        "phases": _render_election_phase_tables,
         "timeline": _render_failover_timeline,
         "profiles": _render_profiles_table,
         "metrics": monitoring.render_metrics_table,
@@ -158,27 +158,29 @@ def _format_allowed_senders(kind: type) -> str:
     return "everyone" if len(allowed) == len(Service) else ", ".join(allowed)
 
 
-def _render_election_phase_diagram_and_tables() -> str:
-    arrows = [
-        f"    {before.value} --> {after.value}: {cause.value}"
-        for before, transitions in TRANSITIONS.items()
-        for cause, after in transitions.items()
-    ]
-    rows = [
-        f"| {phase.value} | {ROLES[phase]} | {read_enum_member_docstring(Phase, phase)} |"
+def _render_election_phase_tables() -> str:
+    phases = (
+        (phase.value, ROLES[phase], read_enum_member_docstring(Phase, phase), _list_exits(phase))
         for phase in Phase
-    ]
-    causes = [
-        f"| {cause.value} | {read_enum_member_docstring(TransitionReason, cause)} |"
+    )
+    causes = (
+        (cause.value, read_enum_member_docstring(TransitionReason, cause))
         for cause in TransitionReason
-    ]
-    return "\n".join(
+    )
+    return "\n\n".join(
         [
-            *("```mermaid", "stateDiagram-v2", *arrows, "```", ""),
-            *("| Phase | Role | Meaning |", "|---|---|---|", *rows, ""),
-            *("| Cause | Meaning |", "|---|---|", *causes),
+            render_markdown_table(("Phase", "Role", "Meaning", "Next phase (cause)"), phases),
+            render_markdown_table(("Cause", "Meaning"), causes),
         ]
     )
+
+
+def _list_exits(phase: Phase) -> str:
+    """List the phases that can follow this one, each with its causes."""
+    causes: dict[Phase, list[str]] = {}
+    for cause, after in TRANSITIONS[phase].items():
+        causes.setdefault(after, []).append(cause.value)
+    return "<br>".join(f"**{after.value}** ({', '.join(why)})" for after, why in causes.items())
 
 
 def _render_failover_timeline() -> str:

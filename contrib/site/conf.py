@@ -4,7 +4,6 @@ build.sh copies the pages to .site/pages. Warnings, including broken links, fail
 """
 
 from pygments.lexers.special import TextLexer
-from sphinx.application import Sphinx
 from sphinx.highlighting import lexers
 
 project = "certmesh"
@@ -17,38 +16,21 @@ html_show_copyright = False
 html_copy_source = False
 html_css_files = ["site.css"]
 html_static_path = ["static"]
-extensions = ["myst_parser"]
+extensions = [
+    "myst_parser",
+    "sphinx_copybutton",
+    "contrib.site.sidebar",
+    "contrib.site.transcripts",
+]
 myst_heading_anchors = 4
 smartquotes = False  # keeps `--json` from becoming an en dash
 root_doc = "index"
+highlight_language = "none"
 
-GUIDES = {
-    "Get started": ("tutorial", "tutorial-failover", "concepts", "security", "alternatives"),
-    "Set up": ("install", "names", "trust", "hosts", "standbys"),
-    "Issue certificates": ("services", "devices", "client-certificates", "ssh", "sign-in"),
-    "Operate": ("monitor", "troubleshooting", "revoke", "recover", "ca", "upgrade"),
-}
-CONTENTS = {
-    "Overview": ("README", "CHANGELOG"),
-    **{caption: tuple(f"guides/{name}" for name in names) for caption, names in GUIDES.items()},
-    "Recipes": ("recipes/*",),
-    "Reference": ("reference/*",),
-    "Contributing": ("contributing/*",),
-}
+# Copy a command without its prompt and its output. A `text` block is all output.
+copybutton_exclude = ".gp, .go"
+copybutton_selector = "div:not(.highlight-text) > div.highlight > pre"
 
-# Show these formats as plain text. Mermaid diagrams render only in viewers that support them.
-for name in ("mermaid", "caddy", "haproxy", "mosquitto", "pg_hba", "postgresql"):
+# Pygments does not know these formats.
+for name in ("caddy", "haproxy", "mosquitto", "pg_hba", "postgresql"):
     lexers[name] = TextLexer()
-
-
-def _append_toctree(_app: Sphinx, page: str, text: list[str]) -> None:
-    """Append the table of contents to the index page, so that the README needs none."""
-    if page != root_doc:
-        return
-    for caption, pages in CONTENTS.items():
-        entries = "\n".join(pages)
-        text[0] += f"\n\n```{{toctree}}\n:hidden:\n:glob:\n:caption: {caption}\n\n{entries}\n```\n"
-
-
-def setup(app: Sphinx) -> None:
-    app.connect("source-read", _append_toctree)

@@ -12,6 +12,7 @@ from contrib.generate.documents import (
     get_doc_section_generators,
 )
 from contrib.generate.reference import find_undocumented_settings
+from contrib.site import contents
 
 DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted(ROOT.glob("tests/**/*.md"))]
 
@@ -26,6 +27,18 @@ def test_every_section_generator_is_used_by_a_page() -> None:
 def test_every_setting_has_a_description() -> None:
     """Write the description of a new setting directly in docs/reference/settings.md."""
     assert find_undocumented_settings((DOCS / "reference" / "settings.md").read_text()) == {}
+
+
+def test_every_page_has_one_place_in_the_sidebar() -> None:
+    """List a new page in docs/README.md or docs/recipes/README.md."""
+    sections = [contents.read_topics(DOCS, s) for s in ("Guides", "Reference", "Contributing")]
+    listed = [
+        DOCS / f"{page}.md"
+        for groups in (*sections, contents.read_recipes(DOCS))
+        for pages in groups.values()
+        for page in pages
+    ]
+    assert sorted(listed) == sorted(set(DOCS.rglob("*.md")) - set(DOCS.rglob("README.md")))
 
 
 def test_make_targets_in_readme_exist() -> None:
