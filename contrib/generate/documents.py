@@ -8,7 +8,6 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Callable
-from enum import StrEnum
 from pathlib import Path
 from typing import get_args
 
@@ -23,10 +22,9 @@ from broker.units import Millis
 from broker.wire.facts import AnyFact
 from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyRequest
-from broker.wire.problems import ProblemCode
 from broker.wire.profiles import PROFILES
 from broker.wire.reasons import Reason
-from contrib.generate import monitoring, reference
+from contrib.generate import monitoring, problems, reference
 from contrib.generate.completions import render_completion_table
 from contrib.generate.markdown_tables import (
     get_docstring_first_line,
@@ -45,7 +43,7 @@ GENERATED_PAGES = (
     DOCS / "reference" / "metrics.md",
     *(
         DOCS / "reference" / f"{name}.md"
-        for name in ("commands", "errors", "screens", "settings", "http", "states")
+        for name in ("commands", "errors", "problems", "screens", "settings", "http", "states")
     ),
     DOCS / "contributing" / "phases.md",
     ROOT / "tests" / "wire" / "messages.md",
@@ -77,9 +75,9 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "person-states": lambda: _render_states_table(vocabulary.PEOPLE),
         "process-states": lambda: _render_states_table(vocabulary.PROCESSES),
         "standby-states": lambda: _render_states_table(vocabulary.STANDBYS),
-        "reasons": lambda: _render_codes_table(Reason, "Reason"),
-        "problems": lambda: _render_codes_table(ProblemCode, "Code"),
-        "problem-rules": monitoring.render_problem_rules_table,
+        "reasons": _render_reasons_table,
+        "problems": problems.render_problems,
+        "command-warnings": problems.render_command_warnings,
         "phases": _render_election_phase_tables,
         "timeline": _render_failover_timeline,
         "profiles": _render_profiles_table,
@@ -110,9 +108,9 @@ def _render_states_table(table: vocabulary.Table) -> str:
     return render_markdown_table(("State", "JSON", "Meaning"), rows)
 
 
-def _render_codes_table(codes: type[StrEnum], heading: str) -> str:
-    rows = ((f"`{code}`", read_enum_member_docstring(codes, code)) for code in codes)
-    return render_markdown_table((heading, "Meaning"), rows)
+def _render_reasons_table() -> str:
+    rows = ((f"`{reason}`", read_enum_member_docstring(Reason, reason)) for reason in Reason)
+    return render_markdown_table(("Reason", "Meaning"), rows)
 
 
 def _render_requests_table() -> str:

@@ -9,8 +9,6 @@ from typing import Any, get_args
 
 import yaml  # installed as a dependency of schemathesis
 
-from broker.display.duration import format_duration
-from broker.health.rules import RULES, After, Covered, Never, Rule
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import get_default_log_level
 from broker.wire.facts import AnyFact
@@ -49,21 +47,6 @@ def render_alerts_table() -> str:
         for rule in load_alert_rules()
     )
     return render_markdown_table(("Alert", "Severity", "After", "Description"), rows)
-
-
-def render_problem_rules_table() -> str:
-    """Return the severity and the alert of each problem that the status can list."""
-    rows = ((f"`{code}`", rule.severity, _describe_alert(rule)) for code, rule in RULES.items())
-    return render_markdown_table(("Code", "Severity", "Alert"), rows)
-
-
-def _describe_alert(rule: Rule) -> str:
-    if isinstance(rule.alert, After):
-        unless = ", unless a likely cause is listed too" if rule.alert.unless else ""
-        return f"`problem.raised` after {format_duration(rule.alert.delay_s)}{unless}"
-    if isinstance(rule.alert, Covered):
-        return f"The primary sends `{rule.alert.event}` for its cause"
-    return f"None. {rule.alert.reason}" if isinstance(rule.alert, Never) else f"`{rule.alert}`"
 
 
 def render_log_events_table() -> str:

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from broker.health.rules import RULES
+from contrib.generate import problems
 from contrib.generate.documents import (
     DOCS,
     GENERATED_PAGES,
@@ -27,6 +29,12 @@ def test_every_section_generator_is_used_by_a_page() -> None:
 def test_every_setting_has_a_description() -> None:
     """Write the description of a new setting directly in docs/reference/settings.md."""
     assert find_undocumented_settings((DOCS / "reference" / "settings.md").read_text()) == {}
+
+
+def test_every_alert_event_of_a_problem_has_its_timing() -> None:
+    """Add a new event to `EVENT_TIMING` in contrib/generate/problems.py."""
+    events = {rule.alert for rule in RULES.values() if isinstance(rule.alert, str)}
+    assert events == set(problems.EVENT_TIMING)
 
 
 def test_every_page_has_one_place_in_the_sidebar() -> None:
