@@ -32,7 +32,6 @@ from contrib.generate.markdown_tables import (
     render_markdown_table,
     tag,
 )
-from contrib.generate.screens import render_example_output
 from tests.support.allowed import ALLOWED, EVERYONE
 
 ROOT = Path(__file__).parents[2]
@@ -43,7 +42,7 @@ GENERATED_PAGES = (
     DOCS / "reference" / "metrics.md",
     *(
         DOCS / "reference" / f"{name}.md"
-        for name in ("commands", "errors", "problems", "screens", "settings", "http", "states")
+        for name in ("commands", "errors", "problems", "settings", "http", "states")
     ),
     DOCS / "contributing" / "phases.md",
     ROOT / "tests" / "wire" / "messages.md",
@@ -58,7 +57,6 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "shared-options": reference.render_global_options,
         "commands": reference.render_cli_command_reference,
         "exits": reference.render_exit_statuses,
-        "screens": render_example_output,
         "settings": lambda: reference.settings(page),
         "routes-local": lambda: reference.render_api_route_table("openapi.json"),
         "routes-enroll": lambda: reference.render_api_route_table("openapi-enroll.json"),
@@ -75,10 +73,11 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "person-states": lambda: _render_states_table(vocabulary.PEOPLE),
         "process-states": lambda: _render_states_table(vocabulary.PROCESSES),
         "standby-states": lambda: _render_states_table(vocabulary.STANDBYS),
+        "phase-states": _render_election_phases,
         "reasons": _render_reasons_table,
         "problems": problems.render_problems,
         "command-warnings": problems.render_command_warnings,
-        "phases": _render_election_phase_tables,
+        "phases": _render_election_transitions,
         "timeline": _render_failover_timeline,
         "profiles": _render_profiles_table,
         "metrics": monitoring.render_metrics_table,
@@ -156,18 +155,23 @@ def _format_allowed_senders(kind: type) -> str:
     return "everyone" if len(allowed) == len(Service) else ", ".join(allowed)
 
 
-def _render_election_phase_tables() -> str:
-    phases = (
-        (phase.value, ROLES[phase], read_enum_member_docstring(Phase, phase), _list_exits(phase))
+def _render_election_phases() -> str:
+    rows = (
+        (f"`{phase.value}`", ROLES[phase], read_enum_member_docstring(Phase, phase))
         for phase in Phase
     )
+    return render_markdown_table(("Phase", "Role", "Meaning"), rows)
+
+
+def _render_election_transitions() -> str:
+    phases = ((phase.value, _list_exits(phase)) for phase in Phase)
     causes = (
         (cause.value, read_enum_member_docstring(TransitionReason, cause))
         for cause in TransitionReason
     )
     return "\n\n".join(
         [
-            render_markdown_table(("Phase", "Role", "Meaning", "Next phase (cause)"), phases),
+            render_markdown_table(("Phase", "Next phase (cause)"), phases),
             render_markdown_table(("Cause", "Meaning"), causes),
         ]
     )

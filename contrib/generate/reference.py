@@ -25,6 +25,7 @@ from contrib.generate.markdown_tables import (
     tag,
 )
 from contrib.generate.openapi_files import apis_by_file_name
+from contrib.generate.screens import render_example_output
 from workers.shared.httpserver.problem import get_http_status_for_error_code
 
 MISSING_DESCRIPTION = "(description missing)"
@@ -48,20 +49,26 @@ def render_global_options() -> str:
 
 
 def render_cli_command_reference() -> str:
-    """Return every command with its usage, its help and its options."""
+    """Return every command with its usage, its help, its options and any example output."""
     parts: list[str] = []
+    outputs = render_example_output()
     for context in _leaf_command_contexts(root, click.Context(root, info_name="certmesh")):
         command = context.command
         usage = " ".join(command.collect_usage_pieces(context)[1:])
         parts += [f"### {context.command_path}", ""]
         parts += [f"`{context.command_path} {usage}`", ""] if usage else []
         parts += [_convert_help_text_to_markdown(command.help or ""), ""]
-        if examples := EXAMPLES.get(get_command_words(context)):
-            parts += ["```text", *(f"certmesh {example}" for example in examples), "```", ""]
+        path = context.command_path.removeprefix("certmesh ")
+        shown = [line for line in outputs if f"{line} ".startswith(f"{path} ")]
+        examples = EXAMPLES.get(get_command_words(context), ())
+        if typed := [f"$ certmesh {example}" for example in examples if example not in shown]:
+            parts += ["```text", *typed, "```", ""]
         if own := _render_options_table(command.params, context):
             parts += [own, ""]
         if command.epilog:
             parts += [command.epilog, ""]
+        parts += (f"{outputs.pop(line)}\n" for line in shown)
+    assert not outputs, f"no command for the example output of {list(outputs)}"
     return "\n".join(parts).rstrip()
 
 
@@ -84,6 +91,7 @@ def _render_options_table(params: Sequence[click.Parameter], context: click.Cont
     rows = [
         (f"`{names}`", _convert_help_text_to_markdown(text))
         for names, text in filter(None, records)
+        if text
     ]
     return render_markdown_table(("Option", "Meaning"), rows) if rows else ""
 

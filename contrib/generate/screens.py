@@ -1,4 +1,4 @@
-"""Generate docs/reference/screens.md, the example output of read-only commands.
+"""Generate the example output of read-only commands, for docs/reference/commands.md.
 
 The real CLI runs with a frozen clock against a fake console that serves `tests.support.small_mesh`.
 """
@@ -50,8 +50,8 @@ COMMANDS = (
 )
 
 
-def render_example_output() -> str:
-    """Return each command and its output as Markdown."""
+def render_example_output() -> dict[str, str]:
+    """Map each of `COMMANDS` to its transcript, as Markdown."""
     with TemporaryDirectory(prefix="cms-", dir="/tmp") as directory:
         home = Path(directory)
         paths = resolve_node_paths(home / "certmesh.toml", Settings())
@@ -62,11 +62,11 @@ def render_example_output() -> str:
             for path, reply in build_console_responses().items():
                 console.answer("GET", path, reply)
                 console.answer("GET", f"{path}?*", reply)
-            return "\n\n".join(_render_command_output(home, arguments) for arguments in COMMANDS)
+            return {arguments: _render_command_output(home, arguments) for arguments in COMMANDS}
 
 
 def _render_command_output(home: Path, arguments: str) -> str:
     result = CliRunner().invoke(root, ["--home", str(home), *arguments.split()])
     output = result.output.replace(f" --home {home}", "").rstrip()
-    status = f"\n\nExit status {result.exit_code}." if result.exit_code != Exit.OK else ""
-    return f"## {arguments}\n\n```text\n$ certmesh {arguments}\n{output}\n```{status}"
+    status = f"\n\nThis example exits with status {result.exit_code}." if result.exit_code != Exit.OK else ""
+    return f"```text\n$ certmesh {arguments}\n{output}\n```{status}"
