@@ -136,7 +136,10 @@ def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
 ) -> None:
     """The first machine is birch, which has nginx. A hosts entry stands in for Avahi."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    text = readme[: readme.index("## See what is served")]  # the rest shows a larger mesh
+    text = (  # the other sections show a larger mesh
+        readme[: readme.index("## See what is served")]
+        + readme[readme.index("## Add a standby") : readme.index("## Lock out a lost")]
+    )
     first_site, second_host = (
         text.replace("birch", "cedar").replace("atlas", "birch").split("## Add a second host")
     )
