@@ -27,8 +27,12 @@ smartquotes = False  # keeps `--json` from becoming an en dash
 root_doc = "index"
 highlight_language = "none"
 
-# Copy a command without its prompt and its output. A `text` block is all output.
-copybutton_exclude = ".gp, .go"
+# Copy a command without its prompt, its output, or a final newline that would run it when pasted.
+copybutton_prompt_text = r"\w*\$ "
+copybutton_prompt_is_regexp = True
+copybutton_line_continuation_character = "\\"
+copybutton_copy_empty_lines = False
+# A `text` block without a prompt is all output.
 copybutton_selector = "div:not(.highlight-text) > div.highlight > pre"
 
 # Pygments does not know these formats.
