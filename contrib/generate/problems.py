@@ -11,19 +11,19 @@ from contrib.generate.markdown_tables import read_enum_member_docstring
 
 EVENT_TIMING = {
     "approval.pending": "at once",
-    "ca.expiring": "a year, a month and a week before the expiry",
+    "ca.expiring": "a year before the expiry, and again 30 days and 7 days before",
     "failover.blocked": "once the mesh has no primary, and every other standby has had its turn",
     "guest.expiring": (
         "30 days before the expiry (ACME, or a short lifetime: once the renewal is overdue), "
-        "and again a week and a day before"
+        "and again 7 days and 1 day before"
     ),
     "hook.failed": "at once",
     "member.doubled": "at once",
     "member.expired": "at once",
-    "member.expiring": "a week and a day before a 30-day certificate expires",
+    "member.expiring": "7 days before a 30-day certificate expires, and again 1 day before",
     "redundancy.lost": "once no standby has been ready for 10 min",
     "renewal.failed": "at once",
-    "root.expiring": "a year, a month and a week before the expiry",
+    "root.expiring": "a year before the expiry, and again 30 days and 7 days before",
     "served.mismatch": "at once",
     "ssh.expiring": "two weeks before the expiry",
     "ssh.failing": "after a minute",
@@ -50,10 +50,16 @@ _CODE_TIMING: dict[str, str] = {
 }
 """The codes whose timing differs from that of their event."""
 
+_CONDITIONS = {Code.OCSP_ISOLATED: ", but only if the other key holder is really down"}
+"""The remedies that would do harm in the wrong case."""
+
 _BACKUPS = "[Back up the CA](../guides/recover.md#back-up-the-ca)"
-_CLONES = "[Two machines run as one host](../guides/troubleshooting.md#two-machines-run-as-one-host)"
+_CLONES = (
+    "[Two machines run as one host](../guides/troubleshooting.md#two-machines-run-as-one-host)"
+)
 _FAILOVER = "[Failover does not work](../guides/troubleshooting.md#failover-does-not-work)"
 _RENEWAL = "[A host does not renew](../guides/troubleshooting.md#a-host-does-not-renew)"
+_STORAGE = "[Storage errors](../guides/troubleshooting.md#commands-fail-with-storage)"
 _GUIDES: dict[str, str] = {
     "backup": _BACKUPS,
     Code.CA_EXPIRED: "[Change the CA](../guides/ca.md)",
@@ -65,6 +71,7 @@ _GUIDES: dict[str, str] = {
     "check": "[the revocation check](client-checks.md)",
     "cross_signature": "[External roots](ca.md#external-roots)",
     "guest": "[Devices](../guides/devices.md)",
+    Code.LEDGER_UNWRITABLE: _STORAGE,
     "login": "[A sign-in fails](../guides/troubleshooting.md#a-sign-in-fails)",
     Code.MEMBER_CLONED: _CLONES,
     Code.MEMBER_EXPIRED: _RENEWAL,
@@ -72,14 +79,19 @@ _GUIDES: dict[str, str] = {
     Code.MEMBER_RENEWAL_FAILING: _RENEWAL,
     Code.MEMBER_RENEWAL_OVERDUE: _RENEWAL,
     Code.NODE_CLONED: _CLONES,
+    Code.NODE_REMOVED: "[Re-enroll a host](../guides/recover.md#re-enroll-a-host)",
     "ocsp": "[Limits of OCSP](client-checks.md#limits-of-ocsp)",
     "outage": "[CA outages](renewal.md#ca-outages)",
     "primary": _FAILOVER,
+    Code.PRIMARY_RESTRICTED: "[Two-node meshes](failover.md#two-node-meshes)",
     "process": "[The node is not running](../guides/troubleshooting.md#the-node-is-not-running)",
     "restore": "[Restore a backup](../guides/recover.md#restore-a-backup)",
     "review": "[Review kinds](states.md#review-kinds)",
+    "revocation": "[Check that it worked](../guides/revoke.md#check-that-it-worked)",
     "service": "[A service is not served](../guides/troubleshooting.md#a-service-is-not-served)",
     Code.SERVICE_PASSES_FOR_NODE: "[Upgrade](../guides/upgrade.md)",
+    "ssh": "[SSH](../guides/ssh.md)",
+    Code.SSH_CA_REVOKED: "[Replace the CA](../guides/ca.md#replace-the-ca)",
     "standby": _FAILOVER,
     Code.STANDBY_CLONED: _CLONES,
 }
@@ -135,4 +147,4 @@ def _describe_remedy(code: Code, rule: Rule) -> str:
     command = rule.command.format(subject="NAME")
     where = " on the affected host" if rule.on_subject else ""
     guide = _GUIDES.get(code) or _GUIDES.get(code.partition(".")[0])
-    return f"`{command}`{where}" + (f". See {guide}" if guide else "")
+    return f"`{command}`{where}{_CONDITIONS.get(code, '')}" + (f". See {guide}" if guide else "")

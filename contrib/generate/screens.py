@@ -68,5 +68,9 @@ def render_example_output() -> dict[str, str]:
 def _render_command_output(home: Path, arguments: str) -> str:
     result = CliRunner().invoke(root, ["--home", str(home), *arguments.split()])
     output = result.output.replace(f" --home {home}", "").rstrip()
-    status = f"\n\nThis example exits with status {result.exit_code}." if result.exit_code != Exit.OK else ""
+    status = (
+        f"\n\nThis example exits with status {result.exit_code}."
+        if result.exit_code != Exit.OK
+        else ""
+    )
     return f"```text\n$ certmesh {arguments}\n{output}\n```{status}"
