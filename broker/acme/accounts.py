@@ -19,7 +19,6 @@ from broker.node.logic.revocations import make_key
 from broker.units import UnixSeconds
 from broker.wire import acme as wire
 from broker.wire import facts
-from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.ids import Service
 
 UNAPPROVED_ACCOUNTS_MAX = 1024
@@ -118,7 +117,9 @@ def change_account_contact(
     row = authenticate_account(acme, request.signer)
     if row.account_id in acme.unapproved_accounts:
         acme.unapproved_accounts[row.account_id] = replace(row, contact=request.contact)
-    elif request.contact != row.contact and not standby_levels.list_below(acme.node, SSH_LEVEL):
+    elif request.contact != row.contact and not standby_levels.list_below(
+        acme.node, facts.AccountContactChanged
+    ):
         _limit_update_rate(acme, caller, row)
         batch.append(facts.AccountContactChanged(row.account_id, request.contact), ACTOR)
     return _build_account_reply(acme, _get_account_or_raise(acme, row.account_id))

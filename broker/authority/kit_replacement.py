@@ -31,7 +31,6 @@ from broker.pki.seal import unlock_ca_keys_with_passphrase
 from broker.pki.seal_format import CASecretEncryptor, SealedKeys
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
-from broker.wire.fact_levels import get_level_for_tag
 from broker.wire.facts import KitReplaced
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
@@ -101,7 +100,7 @@ def _require_allowed(authority: AuthorityState) -> None:
             "you can finish the rollover instead",
             reason=Reason.ROLLOVER_IN_PROGRESS,
         )
-    standby_levels.require_support(node, "a new recovery kit", get_level_for_tag("ca.kit_replaced"))
+    standby_levels.require_support(node, "a new recovery kit", KitReplaced)
 
 
 def _prepare(

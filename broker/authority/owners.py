@@ -13,7 +13,6 @@ from broker.ledger.ledger import Ledger
 from broker.node import standby_levels
 from broker.node.state import NodeState
 from broker.wire.access import KIND_NOUNS, AccessKind
-from broker.wire.fact_levels import get_level_for_tag
 from broker.wire.facts import OwnerSet
 
 PERSON_BYTES_MAX = 253
@@ -98,7 +97,7 @@ def check(node: NodeState, kind: AccessKind, name: str, person: str, now: int) -
 
 
 def require_support(node: NodeState) -> None:
-    standby_levels.require_support(node, "owners", get_level_for_tag("access.owner_set"))
+    standby_levels.require_support(node, "owners", OwnerSet)
 
 
 def assign(

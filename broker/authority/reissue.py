@@ -31,6 +31,7 @@ from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certifi
 from broker.policy import rules
 from broker.wire.authority import CAInfoView, ReissueIssuingCertificate
 from broker.wire.fact_levels import SSH_LEVEL
+from broker.wire.facts import PolicyChanged
 from broker.wire.ids import Service
 from broker.wire.policy import Policy, PolicyPatch
 
@@ -128,7 +129,8 @@ def _require_root_constraints_allow_policy(vault: StoredCA, permitted: Policy) -
 def _require_key_holders_accept(node: NodeState) -> None:
     """Refuse if a key holder runs an older release, which would keep the old certificate."""
     if node.role == "primary":
-        standby_levels.require_support(node, "a reissued intermediate", SSH_LEVEL)
+        # Reissuing has no record of its own. It came with the policy's CRL URL.
+        standby_levels.require_support(node, "a reissued intermediate", PolicyChanged, "crl_url")
     elif (
         primary := standby_levels.load_primary_level(node)
     ) is not None and primary.level < SSH_LEVEL:

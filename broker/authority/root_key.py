@@ -26,7 +26,6 @@ from broker.pki.authority import compute_sha256_fingerprint
 from broker.pki.recovery_kit import parse_recovery_secret
 from broker.wire import facts
 from broker.wire.base import Ack
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.ids import Service
 from broker.wire.problems import HealthProblem, ProblemCode
 from broker.wire.reasons import Reason
@@ -233,7 +232,7 @@ def share(authority: AuthorityState, batch: Batch, _caller: Caller, request: Sha
         raise errors.ConflictError(
             "this root key was not encrypted for the active CA", hint=text.SHARE_COMMAND
         )
-    standby_levels.require_support(authority.node, "the root key", ROOT_KEY_LEVEL)
+    standby_levels.require_support(authority.node, "the root key", facts.RootKeyShared)
     batch.append(facts.RootKeyShared(mesh.pin, copy), request.operator)
     return Ack()
 

@@ -62,7 +62,7 @@ def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> li
     """
     found = list(_iter_sharings(node, guest, added, now)) if guest.is_server_of_member else []
     if found:
-        standby_levels.require_support(node, "shared names", ROOT_KEY_LEVEL)
+        standby_levels.require_support(node, "shared names", GuestCreated, "shared")
     for one in found:
         if one.name == one.member.endpoint.server_name and (old := _find_old_member(node)):
             raise NameNotAllowedError(

@@ -14,7 +14,6 @@ from broker.node.state import NodeState
 from broker.text import TEXT_LENGTH_MAX
 from broker.units import UnixSeconds
 from broker.wire import backup_copies as wire
-from broker.wire.fact_levels import get_format_level_for_record
 from broker.wire.facts import BackupCopiesSet
 from broker.wire.hostname import normalize_dns_name
 from broker.wire.ids import Service
@@ -57,8 +56,7 @@ def set_backup_copies(
     has_leftovers = request.mode == "off" and held_copies.list_held(node)
     if (request.mode, member_ids) != (before.mode, before.member_ids) or has_leftovers:
         fact = BackupCopiesSet(request.mode, member_ids, " ".join(request.hosts) or request.mode)
-        level = get_format_level_for_record(fact)
-        standby_levels.require_support(node, "the setting for backup copies", level)
+        standby_levels.require_support(node, "the setting for backup copies", BackupCopiesSet)
         batch.append(fact, request.operator)
     fresh_copy.update_keepers(backups, batch, caller.now_ms, caller.now)
     return wire.BackupCopiesView(describe(backups, caller.now))

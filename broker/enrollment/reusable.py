@@ -70,7 +70,7 @@ def build_record(
             f"the limit of {IN_FORCE_MAX} reusable invites has been reached",
             hint="revoke those that you no longer need; see certmesh invite list",
         )
-    standby_levels.require_support(enrollment.node, "reusable invites")
+    standby_levels.require_support(enrollment.node, "reusable invites", facts.ReusableInviteCreated)
     is_strict = mesh.policy.profile == "my-organization"
     return facts.ReusableInviteCreated(
         invite_id=request.secret_hash,

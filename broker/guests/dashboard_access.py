@@ -58,7 +58,9 @@ def grant_access(
     if not request.csr and len(kept) == len(serials):
         return wire.DashboardAccess(active, changed=False)
 
-    standby_levels.require_support(guests.node, "dashboard logins by certificate")
+    standby_levels.require_support(
+        guests.node, "dashboard logins by certificate", DashboardAccessGranted
+    )
     guests.node.require_no_other_primary_possible(caller.now_ms)
     _require_room(guests, len(serials) + bool(request.csr) - len(rows))
     issued = None

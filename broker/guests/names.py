@@ -11,7 +11,7 @@ from broker.node import standby_levels
 from broker.policy.names import canonicalize_sans, validate_joining_host_name
 from broker.policy.rules import WILDCARD_PREFIX, require_sans_allowed
 from broker.units import UnixSeconds
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.facts import GuestCreated
 from broker.wire.guests import GuestUse, is_name_within_domains
 
 LABEL_LENGTH_MAX = 253
@@ -58,7 +58,7 @@ def choose_service_label(guests: GuestState, service: str, owner: MemberRow, use
             hint="choose another name for the service",
         )
     standby_levels.require_support(
-        guests.node, f"a second host or service named {service}", ROOT_KEY_LEVEL
+        guests.node, f"a second host or service named {service}", GuestCreated, "has_host_in_label"
     )
     return label
 

@@ -32,7 +32,6 @@ from broker.settings.probe_target import (
 )
 from broker.units import BACKDATE_S, Millis
 from broker.wire.events import WorkAvailable
-from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts_guests import GuestProbesChanged
 from broker.wire.guests import ChangeGuestProbes, CheckGuestProbes, GetGuest, GuestView
 from broker.wire.hostname import is_dns_name
@@ -89,10 +88,12 @@ def change_guest_probes(
             hint=f"certmesh device probe {guest.label} --remove TARGET",
         )
     if targets != before:
-        standby_levels.require_support(guests.node, "device probes", SSH_LEVEL)
+        standby_levels.require_support(guests.node, "device probes", GuestProbesChanged)
         has_new_schemes = any(t.startswith(("smtp:", "imap:", "ldap:")) for t in targets)
         if has_new_schemes:
-            standby_levels.require_support(guests.node, "STARTTLS probe targets")
+            standby_levels.require_support(
+                guests.node, "STARTTLS probe targets", GuestProbesChanged, "has_new_schemes"
+            )
         fact = GuestProbesChanged(
             guest.guest_id, guest.label, tuple(sorted(targets)), has_new_schemes
         )

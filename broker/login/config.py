@@ -44,7 +44,7 @@ def enable_login(
     if config == ledger.get_login_config() and not ledger.is_login_config_restored():
         return wire.LoginChanged(changed=False, config=config)
     node.require_no_other_primary_possible(caller.now_ms)
-    standby_levels.require_support(node, "sign-in for people")
+    standby_levels.require_support(node, "sign-in for people", LoginConfigured)
     standby_levels.require_replicable(node, LoginConfigured(config))
     if request.check_only:
         return wire.LoginChanged(changed=True, config=config)

@@ -74,7 +74,7 @@ def sign_in(
     if not known_label:
         _require_only_primary(roster, caller, label)
     _require_room(ledger, label, caller.now)
-    standby_levels.require_support(roster.node, "sign-in for people")
+    standby_levels.require_support(roster.node, "sign-in for people", LoginUsed)
     issuer = roster.authority.get_unlocked_issuer_or_raise()
     issue.check_clock_accurate_enough_to_sign(roster.authority, caller)
     require_unexpired_issuer(issuer.not_after, caller.now)

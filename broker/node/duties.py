@@ -15,7 +15,6 @@ from broker.node.state import NodeState
 from broker.units import Millis, UnixSeconds
 from broker.wire.codec import decode_journal_record
 from broker.wire.deployments import Duties
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.facts import MemberDutiesChanged
 from broker.wire.ssh_trust import UNCHECKED, SSHHostReport
 
@@ -100,7 +99,7 @@ def journal_changes(node: NodeState, batch: Batch, now_ms: Millis, now: UnixSeco
             duties = replace(duties, timer_s=0)  # the next primary must not wait all over again
         if duties == (record.duties if record else NONE):
             continue
-        if standby_levels.list_below(node, ROOT_KEY_LEVEL):
+        if standby_levels.list_below(node, MemberDutiesChanged):
             return
         member = node.ledger.member(member_id)
         if member is None or member.state != "active":

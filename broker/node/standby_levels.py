@@ -1,8 +1,8 @@
 """Keep the primary from writing journal records that a standby's release cannot read.
 
-`Batch.append` checks every record. A handler that writes several should call
-`require_support` first, and a periodic task should ask
-`list_below`.
+`Batch.append` checks every record. A handler that writes several should call `require_support`
+first, and a periodic task should ask `list_below`. Both take a type of record and never a level, so
+closing a level cannot change what a feature requires.
 
 A standby that already cannot read the journal blocks nothing: refusing would not bring it back in
 sync, and would break features that are in use. It is reported as not ready instead.
@@ -80,8 +80,12 @@ def member_supports_journal_format(node: NodeState, member: MemberRow) -> bool:
     return level >= fact_levels.CURRENT_LEVEL or level >= _get_highest_in_journal(node)
 
 
-def list_below(node: NodeState, level: int = fact_levels.LOGIN_LEVEL) -> tuple[str, ...]:
-    """Return the standbys, including nominated ones, too old for journal format `level`."""
+def list_below(node: NodeState, record: type[AnyFact], field: str = "") -> tuple[str, ...]:
+    """Return the standbys, including nominated ones, too old for `record`, or for its `field`."""
+    return _list_below_level(node, fact_levels.get_level_for_type(record, field))
+
+
+def _list_below_level(node: NodeState, level: int) -> tuple[str, ...]:
     if level <= fact_levels.BASE_LEVEL:
         return ()
     return tuple(
@@ -91,9 +95,16 @@ def list_below(node: NodeState, level: int = fact_levels.LOGIN_LEVEL) -> tuple[s
     )
 
 
-def require_support(node: NodeState, feature: str, level: int = fact_levels.LOGIN_LEVEL) -> None:
-    """Raise `StandbyTooOldError` unless the standbys can replicate `feature` (a noun phrase)."""
-    if hosts := list_below(node, level):
+def require_support(node: NodeState, feature: str, record: type[AnyFact], field: str = "") -> None:
+    """Raise `StandbyTooOldError` unless the standbys can replicate `record`, or its `field`.
+
+    `feature` is a noun phrase for the error.
+    """
+    _refuse_if_any(list_below(node, record, field), feature)
+
+
+def _refuse_if_any(hosts: tuple[str, ...], feature: str) -> None:
+    if hosts:
         names = ", ".join(hosts)
         subject = f"standby {names} runs" if len(hosts) == 1 else f"standbys {names} run"
         raise StandbyTooOldError(
@@ -105,8 +116,8 @@ def require_support(node: NodeState, feature: str, level: int = fact_levels.LOGI
 
 def require_replicable(node: NodeState, fact: AnyFact) -> None:
     """Raise `StandbyTooOldError` unless the standbys can replicate this record."""
-    if (level := fact_levels.get_format_level_for_record(fact)) > fact_levels.BASE_LEVEL:
-        require_support(node, f"this change ({fact.__struct_config__.tag})", level)
+    hosts = _list_below_level(node, fact_levels.get_format_level_for_record(fact))
+    _refuse_if_any(hosts, f"this change ({fact.__struct_config__.tag})")
 
 
 def require_member_supports_journal_format(node: NodeState, member: MemberRow) -> None:

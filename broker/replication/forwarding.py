@@ -23,6 +23,7 @@ from broker.replication.state import ReplicationState
 from broker.wire import codec
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, ErrorReply, Request
+from broker.wire.facts import RequestForwarded
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
 
@@ -151,7 +152,7 @@ def _decode(envelope: bytes) -> Request:
 
 def _require_recordable(replication: ReplicationState) -> None:
     try:
-        standby_levels.require_support(replication.node, "forwarded commands")
+        standby_levels.require_support(replication.node, "forwarded commands", RequestForwarded)
     except StandbyTooOldError as error:
         raise errors.ForbiddenError(error.detail, hint=error.hint) from None
 

@@ -16,7 +16,7 @@ from broker.settings.probe_target import PORT_MAX
 from broker.sharing import apply, observe, store
 from broker.sharing.state import SharingState
 from broker.wire import sharing as wire
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.facts import MemberDutiesChanged
 from broker.wire.facts_settings import SettingsShared
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
@@ -46,11 +46,11 @@ def share_settings(
     _validate(after)
     changed = {name: c for name, c in after.items() if c != before.get(name, store.Content())}
     if changed:
-        standby_levels.require_support(sharing.node, "shared settings")
+        standby_levels.require_support(sharing.node, "shared settings", SettingsShared)
     events = changed.get("notify", store.Content()).values.get("notify.on", ())
-    # Release 0.3.0 would reject all of [notify].
+    # Release 0.3.0 would reject all of [notify]. The events came with the hosts' duties.
     if isinstance(events, tuple | list) and any(name.startswith("problem.") for name in events):
-        standby_levels.require_support(sharing.node, "the problem.* events", ROOT_KEY_LEVEL)
+        standby_levels.require_support(sharing.node, "the problem.* events", MemberDutiesChanged)
     records = [_build_record(sharing, name, c, keys, mesh.mesh_id) for name, c in changed.items()]
     for record in records:
         batch.append(record, request.operator)

@@ -22,7 +22,6 @@ from broker.roster import doubt
 from broker.roster.state import RosterState
 from broker.wire import facts_ssh
 from broker.wire.events import BundleChanged, WorkAvailable
-from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.ids import Service
 from broker.wire.roster import TrustBundleContents
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
@@ -104,7 +103,7 @@ def generate_serial(roster: RosterState) -> str:
 
 def publish_ssh_ca_keys_in_bundle(roster: RosterState, batch: Batch) -> None:
     """Add any missing SSH CA keys to the trust bundle. A rollover has keys for both CAs."""
-    standby_levels.require_support(roster.node, "SSH certificates", SSH_LEVEL)
+    standby_levels.require_support(roster.node, "SSH certificates", facts_ssh.SSHAuthorityPublished)
     for ca in derive_unpublished_ssh_ca_keys(roster).values():
         batch.append(facts_ssh.SSHAuthorityPublished(ca.pin, ca.host_ca, ca.user_ca), ACTOR)
         batch.publish(BundleChanged(roster.ledger.get_last_bundle_change_sequence()))
@@ -160,10 +159,14 @@ def update_published_ssh_ca_keys(roster: RosterState, batch: Batch) -> None:
         return  # the usual case needs no query
     published = ledger.list_ssh_authorities()
     is_due = rollover is not None if published else ledger.has_ssh_revocations()
-    if not is_due or standby_levels.list_below(node, SSH_LEVEL):
+    if not is_due or standby_levels.list_below(node, facts_ssh.SSHAuthorityPublished):
         return
     publish_ssh_ca_keys_in_bundle(roster, batch)
-    if rollover is None or rollover.phase != "switched" or standby_levels.list_below(node):
+    if (
+        rollover is None
+        or rollover.phase != "switched"
+        or standby_levels.list_below(node, facts_ssh.SSHAuthorityRetired)
+    ):
         return
     pin = rollover.retiring_pin
     if (

@@ -4,8 +4,9 @@ A node stops replicating at the first record whose tag it does not know, and ign
 does not know. It therefore reports its level in heartbeats, and the primary writes nothing above
 the level of a standby (see `broker.node.standby_levels`).
 
-A tag that is not listed here has `CURRENT_LEVEL`, so a new record is gated without being declared.
-After a release that added any, list them under its level and increment `CURRENT_LEVEL`.
+A release closes its level by listing the new tags under it. A tag that is not listed has
+`OPEN_LEVEL`, which no release reports, so a new record is gated without being declared.
+`tests/broker/wire/test_fact_levels.py` pins the closed levels.
 """
 
 from broker.wire.codec import decode_journal_record
@@ -24,6 +25,7 @@ ROOT_KEY_LEVEL = 5
 OWNERS_LEVEL = 6
 """The release that added owners, replaced kits and members' copies of the backup."""
 CURRENT_LEVEL = 7
+"""The level that this code reports. Closing it does not raise it; the next new record does."""
 
 _RELEASED_TAGS = {
     BASE_LEVEL: """
@@ -57,6 +59,7 @@ _RELEASED_TAGS = {
     OWNERS_LEVEL: "access.ended access.owner_set backup.copies_set ca.kit_replaced",
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
+OPEN_LEVEL = max(_RELEASED_TAGS) + 1
 
 FIELD_LEVELS: dict[str, dict[str, int]] = {
     "mesh.created": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
@@ -75,7 +78,13 @@ A field counts only in records where it is set, so its default must be empty, ze
 
 def get_level_for_tag(tag: str) -> int:
     """Return the journal format version that a node needs to replicate records with this tag."""
-    return _TAG_LEVELS.get(tag, CURRENT_LEVEL)
+    return _TAG_LEVELS.get(tag, OPEN_LEVEL)
+
+
+def get_level_for_type(record: type[AnyFact], field: str = "") -> int:
+    """Return the level that a type of record needs, or with `field` set (see `FIELD_LEVELS`)."""
+    tag = str(record.__struct_config__.tag)
+    return FIELD_LEVELS[tag][field] if field else get_level_for_tag(tag)
 
 
 def get_format_level_for_record(fact: AnyFact) -> int:

@@ -15,8 +15,8 @@ from broker.runtime.exit_codes import Exit
 from broker.wire import fact_levels
 from broker.wire.base import Ack
 from broker.wire.console_api import DrillReport
-from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL, SSH_LEVEL
-from broker.wire.facts import AnyFact, GuestRevoked
+from broker.wire.fact_levels import BASE_LEVEL, CURRENT_LEVEL, GUESTS_LEVEL
+from broker.wire.facts import AnyFact, GuestRevoked, MemberJoined, RequestForwarded, SSHRevoked
 from broker.wire.failover import (
     ListStandbys,
     NominateStandby,
@@ -44,13 +44,6 @@ def make_guest(mesh: InProcessMesh, label: str = "tv") -> None:
     mesh.primary().ask(Service.CONSOLE, request, GuestCertificateIssued)
 
 
-def test_released_record_types_keep_their_fact_level_and_new_ones_need_the_latest() -> None:
-    tags = {kind.__struct_config__.tag for kind in get_args(AnyFact)}
-    levels = [fact_levels.get_level_for_tag(tag) for tag in tags]
-    assert [levels.count(level) for level in (BASE_LEVEL, GUESTS_LEVEL, SSH_LEVEL)] == [53, 11, 8]
-    assert fact_levels.get_level_for_tag("not.released") == CURRENT_LEVEL
-
-
 def test_new_field_raises_a_records_required_fact_level_only_when_it_is_set(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -70,9 +63,9 @@ def test_creating_a_guest_is_rejected_until_the_standby_is_upgraded(mesh: InProc
     run_release(mesh, "birch", GUESTS_LEVEL)
     make_guest(mesh)
     node = mesh["atlas"].broker.subsystems.node
-    assert standby_levels.list_below(node) == ("birch",)
+    assert standby_levels.list_below(node, RequestForwarded) == ("birch",)
     run_release(mesh, "birch", CURRENT_LEVEL)
-    assert standby_levels.list_below(node) == ()
+    assert standby_levels.list_below(node, RequestForwarded) == ()
 
 
 def test_older_release_on_a_member_or_removed_standby_does_not_block_new_features(
@@ -85,9 +78,12 @@ def test_older_release_on_a_member_or_removed_standby_does_not_block_new_feature
     assert mesh["atlas"].broker.ledger.count_guests() == 1
 
 
-@pytest.mark.parametrize("level", [BASE_LEVEL, GUESTS_LEVEL])
+@pytest.mark.parametrize(
+    ("level", "known", "unknown"),
+    [(BASE_LEVEL, MemberJoined, GuestRevoked), (GUESTS_LEVEL, GuestRevoked, SSHRevoked)],
+)
 def test_new_primary_remembers_the_fact_level_of_the_failed_primary(
-    mesh: InProcessMesh, level: int
+    mesh: InProcessMesh, level: int, known: type[AnyFact], unknown: type[AnyFact]
 ) -> None:
     birch = mesh["birch"]
     birch.broker.ledger.set_local_value("primary-level", b"")
@@ -96,11 +92,11 @@ def test_new_primary_remembers_the_fact_level_of_the_failed_primary(
     mesh.run(30_000, until=lambda: mesh.is_active_primary(birch))
     birch.restart()
     node = birch.broker.subsystems.node
-    assert standby_levels.list_below(node, level) == ()
-    assert standby_levels.list_below(node, level + 1) == ("atlas",)
+    assert standby_levels.list_below(node, known) == ()
+    assert standby_levels.list_below(node, unknown) == ("atlas",)
     mesh["atlas"].restart()
     del mesh.levels["atlas"]
-    mesh.run(30_000, until=lambda: not standby_levels.list_below(node))
+    mesh.run(30_000, until=lambda: not standby_levels.list_below(node, RequestForwarded))
 
 
 def test_node_on_older_release_cannot_become_standby_if_journal_has_newer_record_types(
@@ -178,3 +174,19 @@ def test_audit_only_record_types_require_only_the_base_fact_level() -> None:
     """The format level that a journal requires is computed without reading archived rows."""
     tags = [str(kind.__struct_config__.tag) for kind in AUDIT_ONLY_FACTS]
     assert set(map(fact_levels.get_level_for_tag, tags)) == {BASE_LEVEL}
+
+
+def test_standby_of_the_last_release_holds_back_only_unreleased_records(
+    mesh: InProcessMesh,
+) -> None:
+    last_level = fact_levels.OPEN_LEVEL - 1
+    mesh.levels.update(birch=last_level, cedar=last_level)
+    mesh.run(1_000)
+    node = mesh["atlas"].broker.subsystems.node
+    for kind in get_args(AnyFact):
+        is_new = fact_levels.get_level_for_type(kind) > last_level
+        assert standby_levels.list_below(node, kind) == (("birch",) if is_new else ())
+    mesh.nominate_standby("cedar")
+    mesh.run(2_000)
+    view = mesh["atlas"].ask(Service.CONSOLE, ListStandbys(), StandbyListView)
+    assert [one.state for one in view.lines if one.host != "atlas"] == ["ready", "ready"]
