@@ -9,6 +9,7 @@ from broker.runtime.exit_codes import Exit
 from broker.wire.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
 from tests.support.cli import sample_views
 from tests.support.cli.fake_console import running_fake_console
+from tests.support.cli.real_console import running_console
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import install_fake_clock
@@ -99,3 +100,22 @@ def test_secret_alone_needs_a_pin_after_a_rollover(certmesh, home, command):
     assert "backup.origin_unknown" in certmesh(*words).out
     assert certmesh(*words, "--pin", created.pin).body["origin"] == "fingerprint"
     assert certmesh(*words, "--pin", "ab" * 32).status == Exit.REFUSED
+
+
+@pytest.mark.long
+def test_drill_of_a_named_file_passes_although_no_backup_is_elsewhere(certmesh, home):
+    broker = InProcessBroker.create_with_new_mesh(home)
+    broker.paths.settings.write_text('[node]\nname = "atlas"\n')
+    file, kit = str(take_backup(broker)), home / "kit.txt"
+    kit.write_text(broker.creation.recovery)
+    kit.chmod(0o600)
+    with running_console(broker):
+        for words, status, verdict in (
+            ((file, "--kit-file", str(kit)), Exit.OK, "pass"),
+            (("--kit-file", str(kit)), Exit.ATTENTION, "warn"),
+            ((file,), Exit.ATTENTION, "warn"),
+        ):
+            done = certmesh("drill", "restore", *words, "--json")
+            assert (done.status, done.body["verdict"]) == (status, verdict)
+            assert {one["name"]: one["state"] for one in done.body["steps"]}["elsewhere"] == "warn"
+        assert "own disk" in certmesh("drill", "restore", file, "--kit-file", str(kit)).out

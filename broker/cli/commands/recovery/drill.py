@@ -135,7 +135,8 @@ def restore(ctx: CLIContext, *, file: Path | None, kit_file: str | None) -> int:
     """Test restoring the newest backup, or FILE.
 
     Restores the backup into a temporary directory and verifies its journal. Exit status: 0 passed,
-    3 passed with warnings, 1 failed.
+    3 passed with warnings, 1 failed. With FILE, the warning that no backup is on another disk does
+    not change the status, so that a script can go on to copy the file.
     """
     require_mesh_membership(ctx)
     kit = read_recovery_kit(ctx, kit_file) if kit_file else ""
@@ -146,17 +147,23 @@ def restore(ctx: CLIContext, *, file: Path | None, kit_file: str | None) -> int:
         summary = "the backup is intact, but decryption was not tested"
     elif any((step.name, step.state) == ("elsewhere", "warn") for step in steps):
         summary = "the backup works, but would not survive the loss of this disk"
-    return _print_and_record_drill_result(ctx, "restore", steps, summary)
+    advisory = ("elsewhere",) if file else ()
+    return _print_and_record_drill_result(ctx, "restore", steps, summary, advisory)
 
 
 def _print_and_record_drill_result(
-    ctx: CLIContext, kind: Drill, steps: tuple[DrillCheckResult, ...], success_text: str
+    ctx: CLIContext,
+    kind: Drill,
+    steps: tuple[DrillCheckResult, ...],
+    success_text: str,
+    advisory: Sequence[str] = (),
 ) -> int:
-    """Print and record the result of a drill, and return its exit status."""
-    status, (failures, warnings) = (
-        compute_drill_exit_status(steps),
-        check_output.count_failures_and_warnings(steps),
-    )
+    """Print and record the result of a drill, and return its exit status.
+
+    The steps named in `advisory` are shown, but affect neither the status nor the verdict.
+    """
+    status = compute_drill_exit_status([step for step in steps if step.name not in advisory])
+    failures, warnings = check_output.count_failures_and_warnings(steps)
     counts = (
         f": {check_output.format_problem_counts(failures, warnings)}"
         if failures or warnings
