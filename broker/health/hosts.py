@@ -191,6 +191,12 @@ def excuse_if_often_off(node: NodeState, problem: Problem, now: UnixSeconds) -> 
     return problem
 
 
+def has_duties(node: NodeState, host: str) -> bool:
+    """Return whether `describe_absence` names something that this host would stop serving."""
+    row = node.ledger.member_by_host(host)
+    return row is not None and bool(_name_duties(duties.get(node, row.member_id)))
+
+
 def describe_absence(node: NodeState, member_id: str, host: str) -> str:
     missed = _name_duties(duties.get(node, member_id))
     effect = f" and may no longer serve {abbreviate_list(missed)}" if missed else ""

@@ -1,6 +1,7 @@
 """Request handlers for this node's identity and role, the mesh status and the process list."""
 
 import os
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from broker.authority import root_key
@@ -10,7 +11,7 @@ from broker.core.caller import Caller
 from broker.core.handler import ALL_SERVICES, handler
 from broker.errors import StorageError
 from broker.failover import post_restore
-from broker.health import findings, verdict
+from broker.health import findings, hosts, verdict
 from broker.health.outage import get_own_survival_time
 from broker.node.peer_auth import get_mesh_domain, get_primary_endpoint
 from broker.node.state import Rejection
@@ -26,16 +27,15 @@ from broker.status.unreadable_ledger_status import build_status_without_ledger
 from broker.text import TEXT_LENGTH_MAX
 from broker.units import Millis, UnixSeconds
 from broker.wire import node as wire
+from broker.wire.failover import StandbyListEntry
 from broker.wire.ids import Service
 from broker.wire.inventory import HolderKind
-from broker.wire.problems import ProblemCode, list_texts
+from broker.wire.problems import Problem, ProblemCode, list_texts
 from broker.wire.watchdog import SupervisedProcessEntry
 
 STATUS_MEMBERS_MAX = 500
 EXPIRIES_SCANNED = 64
-NOT_IN_WARNINGS = frozenset(
-    {ProblemCode.APPROVAL_PENDING, ProblemCode.STANDBY_INCOMPLETE, ProblemCode.STANDBY_NOT_READY}
-)
+NOT_IN_WARNINGS = frozenset({ProblemCode.APPROVAL_PENDING, ProblemCode.STANDBY_INCOMPLETE})
 """Readers of the older `warnings` field take these from other fields of the status."""
 
 
@@ -118,6 +118,16 @@ def get_status(
         return build_status_without_ledger(status, caller, node, failure)
 
 
+def _is_in_warnings(
+    status: StatusState, problem: Problem, standbys: Sequence[StandbyListEntry]
+) -> bool:
+    """No other field names the services that are down with an offline standby."""
+    if problem.code == ProblemCode.STANDBY_NOT_READY:
+        is_away = any((one.host, one.state) == (problem.subject, "away") for one in standbys)
+        return is_away and hosts.has_duties(status.node, problem.subject)
+    return problem.code not in NOT_IN_WARNINGS
+
+
 def _build_status_view(
     status: StatusState, caller: Caller, node: wire.NodeView, limit: int
 ) -> wire.StatusView:
@@ -144,7 +154,7 @@ def _build_status_view(
         approvals_pending=pending,
         members=members,
         member_count=count,
-        warnings=list_texts(p for p in problems if p.code not in NOT_IN_WARNINGS),
+        warnings=list_texts(p for p in problems if _is_in_warnings(status, p, standbys)),
         survives_until=survives_until,
         own=own,
         now=caller.now,

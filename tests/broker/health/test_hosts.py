@@ -317,3 +317,16 @@ def test_lost_primary_is_not_judged_by_a_heartbeat_from_before_its_term(mesh, is
     problems = mesh["birch"].ask(Service.CONSOLE, GetStatus(), StatusView).problems
     named = [one.subject for one in problems if one.code == ProblemCode.REVOCATION_UNENFORCED]
     assert named == ([] if is_in_its_term else ["atlas"])
+
+
+@pytest.mark.parametrize("has_service", [False, True])
+def test_warnings_name_the_services_of_an_offline_standby(mesh, has_service):
+    if has_service:
+        serve(mesh)
+    mesh.nominate_standby("nas")
+    mesh.run(8_000)
+    mesh["nas"].down = True
+    mesh.run(20_000)
+    view = mesh["atlas"].ask(Service.CONSOLE, GetStatus(), StatusView)
+    assert list_codes(mesh["atlas"]) == ["standby.not_ready"]
+    assert ["wiki" in text for text in view.warnings if "nas" in text] == [True] * has_service
