@@ -60,6 +60,7 @@ class BrokerClient:
             context or self._own_context or zmq.Context(), connector, service, instance
         )
         self._stopping = stopping or (lambda: False)
+        self._has_left = False
 
     def __enter__(self) -> Self:
         return self
@@ -73,7 +74,9 @@ class BrokerClient:
         self.close()
 
     def close(self) -> None:
-        """Close the sockets, discarding unsent messages."""
+        """Say goodbye if that has not been done, and close the sockets."""
+        if not self._has_left:
+            self.goodbye("done")
         self._core.close()
         if self._own_context is not None:
             self._own_context.term()
@@ -202,6 +205,7 @@ class BrokerClient:
 
     def goodbye(self, reason: str) -> None:
         """Tell the broker that this process is stopping cleanly, and wait briefly for the reply."""
+        self._has_left = True
         if self._core.send_liveness(Goodbye(reason=reason), GOODBYE_TIMEOUT_MS):
             self._core.control.socket.poll(GOODBYE_TIMEOUT_MS)
 

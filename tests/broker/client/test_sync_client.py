@@ -372,3 +372,10 @@ def test_error_reply_is_not_retried(stub_broker: StubBroker, broker_client: Brok
     with pytest.raises(CALockedError):
         broker_client.ask(GetStatus(), NodeView)
     assert len(stub_broker.received_requests(GetStatus)) == 1
+
+
+def test_closing_says_goodbye(stub_broker: StubBroker, paths: Paths) -> None:
+    with BrokerClient(paths, Service.CONSOLE, "my-script") as client:
+        client.ask(RELEASE, Ack)
+    eventually(lambda: len(stub_broker.received_requests(Goodbye)) == 1)
+    client.close()

@@ -229,9 +229,7 @@ class TimerMemberRun:
         """Send one request. Closing the client ends its threads, so it is safe to fork again."""
         with BrokerClient(self._paths, service, service.value) as client:
             client.introduce()
-            reply = client.ask(request, kind)
-            client.goodbye("done")
-        return reply
+            return client.ask(request, kind)
 
     def _retry_heartbeat_with_mdns_addresses(self) -> str:
         """Look for the CA by mDNS, retrying the heartbeat; return its last error or "".
