@@ -168,6 +168,12 @@ class Batch:
         self._begin_transaction_if_needed()
         self._ledger.delete_replies_before(cutoff)
 
+    def make_read_only(self) -> "ReadOnlyBatch":
+        """Return a batch that checks a record as this one does, and then refuses to write it."""
+        return ReadOnlyBatch(
+            self._ledger, self.now, self._may_append, require_replicable=self._require_replicable
+        )
+
     def commit(self) -> None:
         """Commit the transaction. On failure, roll it back and raise `StorageError`."""
         if self._open:
@@ -201,7 +207,7 @@ class Batch:
 
 
 class ReadOnlyBatch(Batch):
-    """A read-only batch, for requests that are handled while a commit is in progress."""
+    """A read-only batch, for dry runs and for requests that are handled during a commit."""
 
     @override
     def _begin_transaction_if_needed(self) -> None:

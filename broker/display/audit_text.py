@@ -199,6 +199,11 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         lambda fields: bool(fields.get("unverified_email")),
         "{label} (unverified: {unverified_email}) signed in with the roles {roles}",
     ),
+    (
+        "enrollment.opened",
+        lambda fields: bool(fields.get("reset")),
+        "TOTP enrollment was enabled, and the count of wrong codes was reset",
+    ),
     ("guest.revoked", lambda fields: bool(fields.get("serial")), GUEST_CERT_REVOKED_TEMPLATE),
     (
         "guest.revoked",

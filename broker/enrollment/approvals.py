@@ -9,7 +9,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.wordlist import load_wordlist as wordlist
-from broker.enrollment import logic, reusable
+from broker.enrollment import logic, reusable, wrong_codes
 from broker.enrollment.credential import JoinCredential, mark_join_credential_used
 from broker.enrollment.state import EnrollmentState
 from broker.errors import ApprovalExpiredError, ConflictError, NotFoundError, ThrottledError
@@ -255,6 +255,9 @@ def queue_join_for_approval(
         enrollment.ledger.list_pending_approval_sources_and_hosts(), request.source, request.host
     )
     invite = join_approval.credential.invite
+    may_be_guessed = invite is None and wrong_codes.is_limit_reached(enrollment.ledger)
+    if may_be_guessed:
+        wrong_codes.require_room_in_queue(enrollment.ledger)
     if invite is None:
         mark_join_credential_used(batch, join_approval.credential, csr.key_hash, subject.member_id)
     else:
@@ -285,7 +288,9 @@ def queue_join_for_approval(
             invite_id=invite.invite_id if invite is not None else "",
             replaces=join_approval.replaces,
             note=_build_operator_note(
-                enrollment.node.require_active_primary_role().policy, join_approval
+                enrollment.node.require_active_primary_role().policy,
+                join_approval,
+                may_be_guessed=may_be_guessed,
             ),
         ),
         actor=request.host,
@@ -311,12 +316,15 @@ def _limit_rate_per_invite(
     batch.on_rollback.append(lambda: enrollment.core.write_limiter.reset(key))
 
 
-def _build_operator_note(policy: Policy, join_approval: JoinAwaitingApproval) -> str:
-    """Build the note for the operator: the name conflict, if any, then the policy check."""
+def _build_operator_note(
+    policy: Policy, join_approval: JoinAwaitingApproval, *, may_be_guessed: bool
+) -> str:
+    """Build the note for the operator from the wrong codes, the name conflict and the policy."""
+    guess_text = f"{wrong_codes.REASON}, so this one may be a guess" if may_be_guessed else ""
     policy_text = rules.describe_approver_warnings(
         policy, join_approval.request.source, join_approval.subject.sans
     )
-    return "; ".join(part for part in (join_approval.note, policy_text) if part)[:NOTE_LENGTH_MAX]
+    return "; ".join(filter(None, (guess_text, join_approval.note, policy_text)))[:NOTE_LENGTH_MAX]
 
 
 WORK = LeasableWorkCallbacks(

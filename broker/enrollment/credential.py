@@ -11,7 +11,7 @@ from broker import errors
 from broker.authority.enrollment_secret import get_totp_enrollment_secret
 from broker.core.batch import Batch
 from broker.core.caller import Caller
-from broker.enrollment import reusable
+from broker.enrollment import reusable, wrong_codes
 from broker.enrollment.state import EnrollmentState
 from broker.ledger.ledger import Ledger
 from broker.ledger.reusable_invites import ReusableInviteRow
@@ -159,7 +159,7 @@ def _verify_totp_code(
         get_totp_enrollment_secret(enrollment.authority), request.totp_code, now, window
     )
     if step is None:
-        raise errors.BadCredentialError(
+        raise wrong_codes.WrongCodeError(
             "the code is wrong or has expired",
             hint="check both clocks, then enter the current code",
         )

@@ -17,7 +17,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.display.formatting import format_datetime, short_id
-from broker.enrollment import name_conflicts, reusable
+from broker.enrollment import name_conflicts, reusable, wrong_codes
 from broker.enrollment.state import EnrollmentState
 from broker.ledger.reusable_invites import ReusableInviteRow
 from broker.ledger.rows import InviteRow, MemberRow, MeshRow
@@ -133,13 +133,15 @@ def revoke_invite(
     if isinstance(invite, ReusableInviteRow):
         if invite.is_revoked:
             raise errors.ConflictError("this invite is already revoked", already=True)
-        _revoke_reusable_invite(enrollment, batch, invite, request.operator)
+        if not request.dry_run:
+            _revoke_reusable_invite(enrollment, batch, invite, request.operator)
         return Ack()
     if invite.state != "open":
         raise errors.ConflictError(
             f"this invite is already {invite.state}", already=invite.state == "revoked"
         )
-    batch.append(facts.InviteRevoked(invite.invite_id), request.operator)
+    if not request.dry_run:
+        batch.append(facts.InviteRevoked(invite.invite_id), request.operator)
     return Ack()
 
 
@@ -216,8 +218,16 @@ def get_enrollment_status(
     enrollment: EnrollmentState, _batch: Batch, _caller: Caller, _request: wire.GetEnrollmentStatus
 ) -> wire.EnrollmentView:
     """Return whether TOTP enrollment is open and whether it requires approval."""
-    mesh = enrollment.node.require_key_holder_role()
-    return wire.EnrollmentView(open=mesh.enrollment_open, approval=mesh.approval)
+    return _describe_enrollment(enrollment)
+
+
+def _describe_enrollment(enrollment: EnrollmentState) -> wire.EnrollmentView:
+    mesh, ledger = enrollment.node.require_key_holder_role(), enrollment.ledger
+    return wire.EnrollmentView(
+        open=mesh.enrollment_open,
+        approval=mesh.approval or wrong_codes.is_limit_reached(ledger),
+        wrong_codes=ledger.count_wrong_codes(),
+    )
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -227,11 +237,15 @@ def open_or_close_totp_enrollment(
     """Open or close TOTP enrollment. Nothing is written if it is already in that state."""
     mesh = enrollment.node.require_active_primary_role()
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
-    if mesh.enrollment_open != request.open:
-        batch.append(
-            facts.EnrollmentOpened() if request.open else facts.EnrollmentClosed(), request.operator
+    if request.reset and not request.open:
+        raise errors.MalformedMessageError(
+            "wrong codes are reset only when enrollment is opened", hint="omit reset, or set open"
         )
-    return wire.EnrollmentView(open=request.open, approval=mesh.approval)
+    resets = request.reset and enrollment.ledger.count_wrong_codes() > 0
+    if resets or mesh.enrollment_open != request.open:
+        fact = facts.EnrollmentOpened(resets) if request.open else facts.EnrollmentClosed()
+        batch.append(fact, request.operator)
+    return _describe_enrollment(enrollment)
 
 
 def _check_host_name_free_or_rejoinable(
@@ -375,4 +389,4 @@ def finish_totp_rotation(
     keys.rotation = None
     batch.on_rollback.append(lambda: setattr(keys, "rotation", rotation))
     batch.after_commit.append(lambda: log(EventName.TOTP_ROTATED, operator=request.operator))
-    return wire.EnrollmentView(open=mesh.enrollment_open, approval=mesh.approval)
+    return _describe_enrollment(enrollment)

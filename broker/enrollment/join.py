@@ -11,7 +11,7 @@ from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.core.logic.lockout import get_source_lockout_key
-from broker.enrollment import name_conflicts, reusable
+from broker.enrollment import name_conflicts, reusable, wrong_codes
 from broker.enrollment.approvals import JoinAwaitingApproval, queue_join_for_approval
 from broker.enrollment.credential import (
     JoinCredential,
@@ -156,7 +156,9 @@ def _needs_approval(
     if parent is None:
         if conflict is not None:
             return not name_conflicts.invite_permits_reuse(enrollment, conflict, credential.invite)
-        return credential.invite is None and mesh.approval
+        return credential.invite is None and (
+            mesh.approval or wrong_codes.is_limit_reached(enrollment.ledger)
+        )
     if parent.approve or conflict is None:
         return parent.approve
     member = conflict.active
@@ -333,6 +335,11 @@ def _build_join_reply(
     member_id: str = "",
     ticket: ApprovalRow | None = None,
 ) -> JoinAnswer:
+    is_held = (
+        ticket is not None
+        and ticket.method == "totp"
+        and wrong_codes.is_limit_reached(enrollment.ledger)
+    )
     return JoinAnswer(
         issued=issued,
         member_id=member_id,
@@ -344,6 +351,7 @@ def _build_join_reply(
         ticket_id=ticket.approval_id if ticket else "",
         words=ticket.words if ticket else (),
         retry_after_ms=POLL_INTERVAL_MS if ticket else 0,
+        approval_reason=wrong_codes.REASON if is_held else "",
     )
 
 
@@ -354,17 +362,24 @@ def _audit_rejected_join(
     request: JoinMeshRequest,
     error: errors.MeshError,
 ) -> None:
-    """Journal a rejected join, at most once every ten seconds per source and error code."""
-    key = (get_source_lockout_key(request.source), error.code)
-    if not enrollment.core.error_throttle.allow(key, caller.now_ms, REJECTION_AUDIT_INTERVAL_MS):
-        return
-    if not enrollment.core.write_limiter.try_acquire(
-        key, caller.now_ms, peer_auth.REJECTION_AUDIT_QUOTA
-    ):
-        return
-    if not enrollment.core.write_limiter.try_acquire(
-        "strangers", caller.now_ms, peer_auth.UNAUTHENTICATED_AUDIT_QUOTA
-    ):
-        return
-    claimed = quote_if_unprintable(request.host)
-    batch.append(JoinRefused(claimed[:253], request.source[:64], error.code.value), "gateway")
+    """Journal a rejected join if it counts as a wrong code, or if the quotas allow it."""
+    is_wrong_code = isinstance(error, wrong_codes.WrongCodeError)
+    is_counted = is_wrong_code and not wrong_codes.is_limit_reached(enrollment.ledger)
+    # Past the limit, all addresses share the quota of one.
+    source = "wrong codes" if is_wrong_code else get_source_lockout_key(request.source)
+    if is_counted or _acquire_audit_quota(enrollment, caller, (source, error.code)):
+        claimed = quote_if_unprintable(request.host)[:253]
+        fact = JoinRefused(claimed, request.source[:64], error.code.value, is_counted)
+        batch.append(fact, "gateway")
+
+
+def _acquire_audit_quota(enrollment: EnrollmentState, caller: Caller, key: tuple[str, str]) -> bool:
+    """Allow at most one row every ten seconds for a source and error code, and fewer over time."""
+    core, now_ms = enrollment.core, caller.now_ms
+    return (
+        core.error_throttle.allow(key, now_ms, REJECTION_AUDIT_INTERVAL_MS)
+        and core.write_limiter.try_acquire(key, now_ms, peer_auth.REJECTION_AUDIT_QUOTA)
+        and core.write_limiter.try_acquire(
+            "strangers", now_ms, peer_auth.UNAUTHENTICATED_AUDIT_QUOTA
+        )
+    )

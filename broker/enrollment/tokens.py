@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from broker import errors
 from broker.authority import owners
 from broker.authority.revocation import RECOVERY_ACTOR, record_revocation
+from broker.core import dry_run
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -111,9 +112,10 @@ def revoke_token(
                 hint=gaps.extend_hint(node.ledger, "certmesh token list"),
                 already=bool(matches),
             )
-    for row in matches:
-        fact = TokenRevoked(row.token_id, row.name)
-        record_revocation(enrollment.ledger, batch, fact, request.operator)
+    with dry_run.stop_at_first_write(batch, is_dry_run=request.dry_run) as writer:
+        for row in matches:
+            fact = TokenRevoked(row.token_id, row.name)
+            record_revocation(enrollment.ledger, writer, fact, request.operator)
     return Ack()
 
 

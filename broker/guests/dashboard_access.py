@@ -11,6 +11,7 @@ from typing import cast
 from broker import errors
 from broker.authority import owners
 from broker.authority.revocation import record_revocation
+from broker.core import dry_run
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -157,9 +158,10 @@ def withdraw_access(
             f"{subject} has no dashboard access by certificate",
             hint=gaps.extend_hint(guests.ledger, hint),
         )
-    if not rows and not serial:
-        _repeat_withdrawal(guests, batch, request)
-    _withdraw(guests, batch, rows, request.operator)
+    with dry_run.stop_at_first_write(batch, is_dry_run=request.dry_run) as writer:
+        if not rows and not serial:
+            _repeat_withdrawal(guests, writer, request)
+        _withdraw(guests, writer, rows, request.operator)
     return wire.DashboardAccess(_list_active(guests, person, caller.now), changed=bool(rows))
 
 

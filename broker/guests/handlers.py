@@ -9,6 +9,7 @@ from broker.authority.revocation import (
     record_revocation,
     reject_compromised_key,
 )
+from broker.core import dry_run
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -210,9 +211,10 @@ def change_guest_names(
     names = tuple(dict.fromkeys((*(n for n in guest.names if n not in remove), *add)))
     below = (*(domain for domain in guest.below if domain not in remove), *request.below)
     changed = replace(guest, names=names, below=below)
-    grants.update_names_and_lifetime(
-        guests, batch, caller, changed, request.operator, share=request.share
-    )
+    with dry_run.stop_at_first_write(batch, is_dry_run=request.dry_run) as writer:
+        grants.update_names_and_lifetime(
+            guests, writer, caller, changed, request.operator, share=request.share
+        )
     return get_guest(guests, batch, caller, wire.GetGuest(request.label))
 
 
@@ -222,6 +224,12 @@ def handle_revoke_guest_request(
 ) -> Ack:
     """Revoke a guest, or only one of its certificates or ACME accounts."""
     guests.node.require_active_primary_role()
+    with dry_run.stop_at_first_write(batch, is_dry_run=request.dry_run) as writer:
+        _revoke(guests, writer, request)
+    return Ack()
+
+
+def _revoke(guests: GuestState, batch: Batch, request: wire.RevokeGuest) -> Ack:
     if request.serial and request.account:
         raise MalformedMessageError("give either a serial number or an account, not both")
     ledger = guests.ledger

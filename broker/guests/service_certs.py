@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from broker import errors
 from broker.authority import guest_text, issuance_quota
 from broker.authority.revocation import revoke_guest
+from broker.core import dry_run
 from broker.core.batch import Batch
 from broker.core.caller import Caller
 from broker.core.handler import handler
@@ -156,15 +157,18 @@ def release_service(
     guest = guests.ledger.find_service(member.member_id, request.label)
     removed = set(canonicalize_sans(request.names))
     is_lost = bool(request.serial) and guests.ledger.find_certificate(request.serial) is None
-    if not removed:
+    if not removed and not request.dry_run:
         cancel_pending(guests, batch, member.member_id, request.label)
     if guest is None or request.requests_only or (removed and removed.isdisjoint(guest.names)):
         return ServiceReleased(changed=False, is_serial_unknown=is_lost)
-    if removed:
-        guests.authority.get_unlocked_issuer_or_raise()  # to replace what this revokes
-        changed = replace(guest, names=tuple(name for name in guest.names if name not in removed))
-        grants.update_names_and_lifetime(guests, batch, caller, changed, member.host)
-    else:
-        revoke_guest(guests.ledger, batch, guest, f"it was removed from {member.host}", member.host)
-        is_lost = is_lost and guests.ledger.find_certificate(request.serial) is None
+    with dry_run.stop_at_first_write(batch, is_dry_run=request.dry_run) as writer:
+        if removed:
+            guests.authority.get_unlocked_issuer_or_raise()  # to replace what this revokes
+            kept = tuple(name for name in guest.names if name not in removed)
+            changed = replace(guest, names=kept)
+            grants.update_names_and_lifetime(guests, writer, caller, changed, member.host)
+        else:
+            reason = f"it was removed from {member.host}"
+            revoke_guest(guests.ledger, writer, guest, reason, member.host)
+            is_lost = is_lost and guests.ledger.find_certificate(request.serial) is None
     return ServiceReleased(changed=True, is_serial_unknown=is_lost)

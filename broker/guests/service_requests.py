@@ -113,8 +113,8 @@ def cancel_pending(guests: GuestState, batch: Batch, member_id: str, label: str)
     for row in guests.ledger.approvals("pending", APPROVALS_READ_MAX):
         is_match = (row.method, row.host) == (SERVICE_METHOD, label)
         if is_match and decode_untagged_struct(row.csr, ServiceRequest).member_id == member_id:
-            guests.enrollment.deferred_by.pop(row.approval_id, None)
             batch.append(ApprovalExpired(row.approval_id), "broker")
+            guests.enrollment.deferred_by.pop(row.approval_id, None)
 
 
 def grant_approved_names(

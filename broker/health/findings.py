@@ -14,7 +14,7 @@ from broker.core.caller import Moment
 from broker.display.duration import format_duration_floor
 from broker.display.rejoin_hint import describe_rejection, format_rejoin_hint
 from broker.election.phases import Phase
-from broker.enrollment import reusable
+from broker.enrollment import reusable, wrong_codes
 from broker.errors import StorageError
 from broker.failover import post_restore, recovery_reviews, replaced_machines
 from broker.failover.clone_detection import find_cloned_key_holders, iter_cloned_key_holder_warnings
@@ -101,6 +101,7 @@ def collect(
         warnings.extend(expiry.iter_of_holders(health, at.now))
         warnings.extend(iter_ssh_ca_warnings(health.node))
         warnings.extend(reusable.iter_warnings(health.ledger, at.now))
+        warnings.extend(wrong_codes.iter_problems(health.ledger))
         warnings.extend(devices.iter_problems(health, at.now))
     warnings.extend(iter_alert_warnings(health.sharing, at.now_ms))
     warnings.extend(iter_login_warnings(health.node))

@@ -149,6 +149,9 @@ RULES: Mapping[str, Rule] = {
     Code.CROSS_SIGNATURE_PENDING: Rule(
         "warning", "holders", After(7 * DAY_S), "certmesh ca install FILE"
     ),
+    Code.ENROLLMENT_WRONG_CODES: Rule(
+        "warning", "mesh", After(0), "certmesh enrollment open --reset"
+    ),
     Code.GUEST_EXPIRED: Rule("warning", "mesh", "guest.expiring", "certmesh device show {subject}"),
     Code.GUEST_EXPIRING: Rule(
         "warning", "mesh", "guest.expiring", "certmesh device show {subject}"

@@ -76,9 +76,24 @@ def apply_totp_rotated(
 
 
 def apply_enrollment_opened(
-    db: Connection, _fact: facts.EnrollmentOpened, ctx: sql_common.JournalRowContext
+    db: Connection, fact: facts.EnrollmentOpened, ctx: sql_common.JournalRowContext
 ) -> None:
     _set_enrollment_open(db, ctx, is_open=True)
+    if fact.reset:
+        stamp = (ctx.stamp.sort_key,)
+        db.execute("UPDATE mesh SET codes_reset_stamp = ?1 WHERE codes_reset_stamp < ?1", stamp)
+        db.execute("DELETE FROM wrong_codes WHERE stamp < ?", stamp)
+
+
+def apply_join_refused(
+    db: Connection, fact: facts.JoinRefused, ctx: sql_common.JournalRowContext
+) -> None:
+    """Count a wrong TOTP code, unless a merge brings it from before the last reset."""
+    if not fact.is_counted:
+        return
+    stamp = ctx.stamp.sort_key
+    if db.execute("SELECT 1 FROM mesh WHERE codes_reset_stamp < ?", (stamp,)).fetchone():
+        db.execute("INSERT INTO wrong_codes (sequence, stamp) VALUES (?, ?)", (ctx.sequence, stamp))
 
 
 def apply_enrollment_closed(
@@ -363,6 +378,10 @@ class EnrollmentQueries(Store):
     def list_expired_approval_ids(self, now: int) -> list[str]:
         """Return the IDs of pending approvals that have expired at `now`."""
         return [row[0] for row in self._fetch_all(_EXPIRED, (now,))]
+
+    def count_wrong_codes(self) -> int:
+        """Return the number of counted wrong TOTP codes since the last reset."""
+        return self._fetch_int("SELECT count(*) FROM wrong_codes")
 
     def is_totp_step_used(self, step: int) -> bool:
         """Return whether a code for this TOTP step has already been accepted."""

@@ -27,7 +27,7 @@ AUDIT_ONLY_FACTS = (
     facts.BackupCreated,
     facts.JoinRefused,
 )
-"""Journal record types that only the audit log needs."""
+"""Journal record types that only the audit log needs, except for a counted wrong code."""
 
 ScannedRow = tuple[int, int, bytes]
 """The sequence number, time and payload of a row."""
@@ -125,7 +125,8 @@ def find_superseded_rows(lines: Iterable[ScannedRow]) -> list[int]:
     for sequence, at, payload in lines:
         fact = decode_journal_record(payload)
         if isinstance(fact, AUDIT_ONLY_FACTS):
-            outdated.append(sequence)
+            if not (isinstance(fact, facts.JoinRefused) and fact.is_counted):
+                outdated.append(sequence)
             continue
         if isinstance(fact, facts.LoginUsed):
             outdated += _replace_expired(logins.setdefault(fact.label, []), sequence, fact)

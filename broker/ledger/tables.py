@@ -29,6 +29,7 @@ PROJECTION_TABLES = (
     "approvals",
     "totp_steps",
     "totp_losers",
+    "wrong_codes",
     "promotions",
     "adopted",
     "forwarded_requests",
@@ -82,6 +83,7 @@ PROJECTIONS: tuple[str, ...] = (
         totp_nonce BLOB NOT NULL DEFAULT x'',
         totp_ciphertext BLOB NOT NULL DEFAULT x'',
         totp_stamp TEXT NOT NULL DEFAULT '',
+        codes_reset_stamp TEXT NOT NULL DEFAULT '',
         recovery_key TEXT NOT NULL DEFAULT ''
     ) STRICT""",
     # Maintained incrementally, because counting a million rows takes milliseconds.
@@ -258,6 +260,10 @@ PROJECTIONS: tuple[str, ...] = (
     "CREATE INDEX approvals_by_key ON approvals (host, key_hash)",
     "CREATE INDEX approvals_by_state ON approvals (state)",
     "CREATE INDEX approvals_pending ON approvals (expires_at) WHERE state = 'pending'",
+    """CREATE TABLE wrong_codes (
+        sequence INTEGER PRIMARY KEY,
+        stamp TEXT NOT NULL
+    ) STRICT""",
     """CREATE TABLE totp_steps (
         step INTEGER PRIMARY KEY,
         at INTEGER NOT NULL,

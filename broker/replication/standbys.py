@@ -123,6 +123,8 @@ def remove_standby(
         raise ConflictError(
             f"{member.host} is not a standby", hint="certmesh standby list", already=True
         )
+    if request.dry_run:
+        return Ack()
     fact = StandbyRemoved(member.member_id, member.host, f"removed by {request.operator}")
     batch.append(fact, request.operator)
     replication.failover.role_reports.pop(member.host, None)

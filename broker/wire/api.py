@@ -143,7 +143,7 @@ def endpoint(  # noqa: PLR0913 (one parameter per property of a route)
         timeout_ms: How long the console waits for the broker.
         idempotent: Whether a POST supports `Idempotency-Key`. Pass False if the broker does not
             store its reply.
-        strict: Whether to refuse unknown fields in the body, such as a misspelled `dry_run`.
+        strict: Whether to refuse unknown fields in the body, such as a misspelled `keep`.
     """
     method, template = route.split()
     parameters = [part[1:-1] for part in template.split("/") if part.startswith("{")]

@@ -31,7 +31,7 @@ REASON_LENGTH_MAX = 160
 
 _ADDED_FIELDS = {
     "certify-guest": ("person",),
-    "change-guest": ("share",),
+    "change-guest": ("share", "dry_run"),
     "create-token": ("person",),
     "decide-approval": ("share",),
     "enable-login": ("config.client_secret", "config.trust_email"),
@@ -39,9 +39,14 @@ _ADDED_FIELDS = {
     "grant-service": ("share", "follow_policy"),
     "invite-guest": ("person",),
     "nominate-standby": ("share",),
-    "revoke-guest": ("force",),
+    "remove-standby": ("dry_run",),
+    "revoke-guest": ("force", "dry_run"),
+    "revoke-invite": ("dry_run",),
     "revoke-member": ("stolen", "replaced"),
+    "revoke-token": ("dry_run",),
+    "set-enrollment": ("reset",),
     "sign-ssh-user-key": ("person",),
+    "withdraw-dashboard": ("dry_run",),
 }
 """By tag, the fields added to a released forwardable request. Each default must be falsy."""
 

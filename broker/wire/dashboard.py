@@ -70,7 +70,7 @@ class GrantDashboardAccess(APIRequest[DashboardAccess], frozen=True, tag="grant-
 
 @endpoint(
     "POST /v1/dashboard/grants/{name}/withdraw",
-    "End a person's logins by certificate.",
+    "End a person's logins by certificate. Supports dry_run.",
     scope="uid",
     path={"name": "person"},
 )
@@ -80,6 +80,7 @@ class WithdrawDashboardAccess(APIRequest[DashboardAccess], frozen=True, tag="wit
     person: Host
     serial: Hex = ""
     operator: Text = ""
+    dry_run: bool = False
 
 
 class AuthenticateDashboardCertificate(Request, frozen=True, tag="check-dashboard-certificate"):

@@ -67,7 +67,7 @@ class InviteListView(Reply, frozen=True, tag="invites-view"):
 
 @endpoint(
     "DELETE /v1/invites/{id}",
-    "Revoke a reusable or unused invite.",
+    "Revoke a reusable or unused invite. Supports dry_run.",
     scope="invite",
     path={"id": "invite_id"},
 )
@@ -76,6 +76,7 @@ class RevokeInvite(APIRequest[Ack], frozen=True, tag="revoke-invite"):
 
     invite_id: Hex
     operator: Text = ""
+    dry_run: bool = False
 
 
 class InviteRevocation(Reply, frozen=True, tag="invite-revocation"):
@@ -89,7 +90,7 @@ class InviteRevocation(Reply, frozen=True, tag="invite-revocation"):
 
 @endpoint(
     "POST /v1/invites/{id}/revoke-members",
-    "Revoke a reusable invite and the hosts that it enrolled.",
+    "Revoke a reusable invite and the hosts that it enrolled. Supports dry_run.",
     scope="admin",
     path={"id": "invite_id"},
 )
@@ -112,10 +113,12 @@ class SetTOTPEnrollmentOpen(APIRequest["EnrollmentView"], frozen=True, tag="set-
     """Enable or disable TOTP enrollment.
 
     Invites work either way, because each is an operator's explicit permission for one host.
+    With `reset`, which requires `open`, the mesh's count of wrong codes starts again at zero.
     """
 
     open: bool
     operator: Text = ""
+    reset: bool = False
 
 
 @endpoint("GET /v1/enrollment", "Get whether TOTP enrollment is enabled.", scope="read")
@@ -124,10 +127,14 @@ class GetEnrollmentStatus(APIRequest["EnrollmentView"], frozen=True, tag="get-en
 
 
 class EnrollmentView(Reply, frozen=True, tag="enrollment-view"):
-    """Whether hosts can enroll with a TOTP code, and whether they need approval."""
+    """Whether hosts can enroll with a TOTP code, and whether they need approval.
+
+    `wrong_codes` counts since the last reset. At its limit, `approval` is true whatever the policy.
+    """
 
     open: bool
     approval: bool
+    wrong_codes: Count = 0
 
 
 @endpoint(
@@ -206,7 +213,10 @@ class IssuedCertificateChain(Body, frozen=True):
 
 
 class JoinAnswer(Reply, frozen=True, tag="join-answer"):
-    """The result of a join: `issued`, or a pending `ticket_id` with verification words."""
+    """The result of a join: `issued`, or a pending `ticket_id` with verification words.
+
+    `approval_reason` is set if a code needs approval for another reason than the policy.
+    """
 
     issued: IssuedCertificateChain | None
     member_id: Hex
@@ -218,6 +228,7 @@ class JoinAnswer(Reply, frozen=True, tag="join-answer"):
     ticket_id: Hex = ""
     words: tuple[Text, ...] = ()
     retry_after_ms: Count = 0
+    approval_reason: Text = ""
 
 
 class PollPendingJoinRequest(RedactedRepr, Request, frozen=True, tag="poll-ticket"):

@@ -6,7 +6,9 @@ from broker.wire.policy import Policy
 
 
 class EnrollmentOpened(JournalRecord, frozen=True, tag="enrollment.opened"):
-    """TOTP enrollment was enabled."""
+    """TOTP enrollment was enabled. With `reset`, earlier wrong codes no longer count."""
+
+    reset: bool = False
 
 
 class EnrollmentClosed(JournalRecord, frozen=True, tag="enrollment.closed"):
@@ -93,11 +95,15 @@ class PolicyChanged(JournalRecord, frozen=True, tag="policy.changed"):
 
 
 class JoinRefused(JournalRecord, frozen=True, tag="join.refused"):
-    """A join request was rejected. `host` is the claimed name, checked only for syntax."""
+    """A join request was rejected. `host` is the claimed name, checked only for syntax.
+
+    With `is_counted`, it had a wrong TOTP code that counts toward the mesh's limit.
+    """
 
     host: ids.Text
     source: ids.Text
     code: ids.Text
+    is_counted: bool = False
 
 
 class ApprovalRequested(JournalRecord, frozen=True, tag="approval.pending"):

@@ -122,13 +122,16 @@ class NominateStandby(APIRequest[Ack], frozen=True, tag="nominate-standby"):
 
 
 @endpoint(
-    "DELETE /v1/standbys/{host}", "Remove a standby or withdraw its nomination.", scope="admin"
+    "DELETE /v1/standbys/{host}",
+    "Remove a standby or withdraw its nomination. Supports dry_run.",
+    scope="admin",
 )
 class RemoveStandby(APIRequest[Ack], frozen=True, tag="remove-standby"):
     """Remove a standby or withdraw its nomination."""
 
     host: Host
     operator: Text = ""
+    dry_run: bool = False
 
 
 @endpoint(

@@ -214,7 +214,7 @@ class GuestCertificateChain(Reply, frozen=True, tag="guest-chain"):
 
 @endpoint(
     "POST /v1/guests/{name}/names",
-    "Add or remove names that a device or service may use.",
+    "Add or remove names that a device or service may use. Supports dry_run.",
     scope="admin",
     schema="GuestNamesBody",
     path={"name": "label"},
@@ -232,6 +232,7 @@ class ChangeGuestNames(APIRequest[GuestView], frozen=True, tag="change-guest"):
     operator: Text = ""
     below: tuple[Text, ...] = ()
     share: bool = False
+    dry_run: bool = False
 
 
 @endpoint(
@@ -267,7 +268,8 @@ class CheckGuestProbes(APIRequest[GuestView], frozen=True, tag="check-guest-prob
 
 @endpoint(
     "POST /v1/guests/{name}/revoke",
-    "Revoke a device or service and all its certificates, or one certificate or ACME account.",
+    "Revoke a device or service and all its certificates, or one certificate or ACME account. "
+    "Supports dry_run.",
     scope="admin",
     schema="GuestRevokeBody",
     path={"name": "label"},
@@ -288,6 +290,7 @@ class RevokeGuest(APIRequest[Ack], frozen=True, tag="revoke-guest"):
     account: Hex = ""
     compromised: bool = False
     force: bool = False
+    dry_run: bool = False
 
 
 @endpoint(
@@ -323,9 +326,12 @@ class ReleaseService(Request, frozen=True, tag="release-service"):
     peer: AuthenticatedPeer | None = None
     serial: Hex = ""
     requests_only: bool = False
+    dry_run: bool = False
 
 
 RELEASE_PATH = "/v1/services/{name}/release"
+RELEASE_DRY_RUN_PATH = f"{RELEASE_PATH}/dry-run"
+"""A dry run has its own route on the mesh port, because 0.5.0 would ignore the field."""
 
 
 class ReleaseServiceBody(Body, frozen=True):
@@ -338,6 +344,7 @@ class ReleaseServiceBody(Body, frozen=True):
     names: tuple[Text, ...] = ()
     serial: Hex = ""
     requests_only: bool = False
+    dry_run: bool = False
 
 
 class ServiceReleased(Reply, frozen=True, tag="service-released"):

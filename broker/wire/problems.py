@@ -209,6 +209,9 @@ class ProblemCode(StrEnum):
     DOCTOR_FIX_FAILED = "doctor.fix_failed"
     """A fix that `doctor --fix` attempted failed."""
 
+    ENROLLMENT_WRONG_CODES = "enrollment.wrong_codes"
+    """So many wrong TOTP codes were tried that a right one needs approval."""
+
     FILE_EXPOSED = "file.exposed"
     """A file with a secret is or was accessible to other users."""
     FILE_MALFORMED = "file.malformed"

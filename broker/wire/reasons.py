@@ -34,6 +34,8 @@ class Reason(StrEnum):
     GUEST_NEEDS_NAME = "guest.needs_name"
     """A new guest's certificate was requested without any name."""
 
+    HTTP_DRY_RUN_IGNORED = "http.dry_run_ignored"
+    """The request has a field that reads like `dry_run`, but that its route would ignore."""
     HTTP_NO_ROUTE = "http.no_route"
     """The server has no route with this path."""
 

@@ -66,12 +66,15 @@ class TokensView(Reply, frozen=True, tag="tokens-view"):
     tokens: tuple[TokenView, ...]
 
 
-@endpoint("DELETE /v1/tokens/{name}", "Revoke an API token by name or ID.", scope="uid")
+@endpoint(
+    "DELETE /v1/tokens/{name}", "Revoke an API token by name or ID. Supports dry_run.", scope="uid"
+)
 class RevokeToken(APIRequest[Ack], frozen=True, tag="revoke-token"):
     """Revoke an API token. `name` is its name or its ID."""
 
     name: Text
     operator: Text = ""
+    dry_run: bool = False
 
 
 class AuthenticateAPIToken(Request, frozen=True, tag="check-token"):

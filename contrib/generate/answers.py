@@ -104,6 +104,7 @@ JOINED = (
     "serial",
     "not_after",
     "words",
+    "approval_reason",
     "member_id",
     "ticket",
     "ticket_id",

@@ -19,20 +19,24 @@ def build_release_route(paths: Paths) -> routes.Route:
     ) -> routes.HTTPResponse:
         label, body = request.parameters["name"], request.get_typed_body(wire.ReleaseServiceBody)
         own = routes.validate_request(
-            wire.ReleaseService(label, body.names, None, body.serial, body.requests_only)
+            wire.ReleaseService(
+                label, body.names, None, body.serial, body.requests_only, body.dry_run
+            )
         )
         node = await broker.ask(GetNode(), NodeView)
         primary = node.mesh.primary if node.mesh and node.role != "primary" else None
         if primary is None:
             return routes.make_json_response(await broker.ask(own, wire.ServiceReleased))
-        path = wire.RELEASE_PATH.format(name=quote(label, safe=""))
+        template = wire.RELEASE_DRY_RUN_PATH if body.dry_run else wire.RELEASE_PATH
+        path = template.format(name=quote(label, safe=""))
         with closing(PrimaryRelay(paths)) as relay:
             try:
                 reply = await relay.call(primary, path, body, wire.ServiceReleased, TIMEOUT_S)
             except NotFoundError:
+                action = "ask for a dry run" if body.dry_run else "give up a service's names"
                 raise ConflictError(
                     f"the primary {primary.host} runs an older release, in which a host cannot "
-                    "give up a service's names",
+                    f"{action}",
                     hint=f"upgrade certmesh on {primary.host} and restart it",
                 ) from None
         return routes.make_json_response(reply)
@@ -40,7 +44,7 @@ def build_release_route(paths: Paths) -> routes.Route:
     return routes.Route(
         method="POST",
         path=wire.RELEASE_PATH,
-        summary="Give up some or all names of one of this host's services.",
+        summary="Give up some or all names of one of this host's services. Supports dry_run.",
         body=wire.ReleaseServiceBody,
         reply=wire.ServiceReleased,
         serve=release,

@@ -250,6 +250,7 @@ class JoinAttempt:
             {
                 **message,
                 "words": phrase,
+                **({"approval_reason": answer.approval_reason} if answer.approval_reason else {}),
                 "retry_after_ms": logic.clamp_poll_interval_ms(answer.retry_after_ms),
             }
         )

@@ -2,6 +2,8 @@
 
 import ssl
 
+from msgspec.structs import replace
+
 from broker.wire import copy_transfer, mesh_api, remote_workers, renewal, roster
 from broker.wire import enrollment as wire
 from broker.wire.backup import OFFER_BYTES_MAX, BundleOfferBody, OfferTrustBundle
@@ -9,6 +11,7 @@ from broker.wire.base import Ack
 from broker.wire.deployments import REPORTS_BYTES_MAX
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe
 from broker.wire.guests import (
+    RELEASE_DRY_RUN_PATH,
     RELEASE_PATH,
     IssueServiceCertificate,
     ReleaseService,
@@ -123,8 +126,17 @@ def _build_renew_service_certificate_request(
 def _build_release_service_request(request: routes.HTTPRequest) -> ReleaseService:
     body = request.get_typed_body(ReleaseServiceBody)
     return ReleaseService(
-        request.parameters["name"], body.names, request.peer, body.serial, body.requests_only
+        request.parameters["name"],
+        body.names,
+        request.peer,
+        body.serial,
+        body.requests_only,
+        body.dry_run,
     )
+
+
+def _build_release_dry_run_request(request: routes.HTTPRequest) -> ReleaseService:
+    return replace(_build_release_service_request(request), dry_run=True)
 
 
 def _build_certify_ssh_host_request(request: routes.HTTPRequest) -> CertifySSHHost:
@@ -379,6 +391,14 @@ MESH_ROUTES = (
         summary="Give up some or all names of one of the caller's services.",
         body=ReleaseServiceBody,
         build_request=_build_release_service_request,
+        reply=ServiceReleased,
+    ),
+    routes.Route(
+        method="POST",
+        path=RELEASE_DRY_RUN_PATH,
+        summary="Check whether the caller could give up those names, and change nothing.",
+        body=ReleaseServiceBody,
+        build_request=_build_release_dry_run_request,
         reply=ServiceReleased,
     ),
     routes.Route(

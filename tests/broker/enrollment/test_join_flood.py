@@ -13,6 +13,7 @@ from broker.authority.unlock import UNLOCK_SOURCE
 from broker.clock import boottime_ms, wall_clock_s
 from broker.core.lockout_store import LOCAL_ATTEMPTS
 from broker.core.logic.lockout import KEYS_MAX
+from broker.enrollment import wrong_codes
 from broker.enrollment.logic import PENDING_PER_SOURCE_MAX
 from broker.errors import BadCredentialError, LeaseLostError, ThrottledError
 from broker.periodic import PeriodicTasks
@@ -125,7 +126,7 @@ def test_flood_from_one_source_does_not_block_other_joins(broker: InProcessBroke
     send_wrong_codes(broker, FLOOD, MALLORY, hosts=True)
 
     assert broker.ledger.count_pending_approvals() == 0
-    assert broker.ledger.head.sequence - before <= 2
+    assert broker.ledger.head.sequence - before == broker.settings.enrollment.attempts
     assert len(broker.subsystems.core.limiter) <= 16
     assert join_with_totp_code(broker, "pi", FRIEND).ticket_id
     shown = broker.ask(Service.CONSOLE, ListApprovals("pending", limit=1), ApprovalListView)
@@ -308,9 +309,11 @@ def test_corrupt_lockout_state_blocks_totp_joins_temporarily_but_not_invites(
     assert join_with_totp_code(broker, "pi", FRIEND).ticket_id
 
 
-def test_rejected_joins_do_not_write_to_disk_until_periodic_flush(
+def test_uncounted_rejections_do_not_write_to_disk_until_periodic_flush(
     broker: InProcessBroker, clock: FakeClock
 ) -> None:
+    for number in range(wrong_codes.LIMIT):
+        send_wrong_codes(broker, 1, f"10.67.0.{number}")
     send_wrong_codes(broker, 5, MALLORY)
     send_wrong_codes(broker, 1, FRIEND)
     wal = Path(f"{broker.paths.ledger}-wal")

@@ -362,6 +362,7 @@ def test_enrollment_open_and_close_send_new_state(
         "schema": "certmesh.enrollment/1",
         "open": is_open,
         "approval": False,
+        "wrong_codes": 0,
         "changed": True,
     }
     assert certmesh("enrollment", "show", "--json").body["open"] is is_open

@@ -83,7 +83,7 @@ def test_print_request_prints_write_request_without_sending_it(
     result = certmesh("enrollment", "close", "--print-request")
     assert (result.status, result.out, console.asked) == (Exit.OK, "", [])
     assert result.err.startswith(
-        "curl -X PUT -H 'Content-Type: application/json' -d '{\"open\":false}'"
+        "curl -X PUT -H 'Content-Type: application/json' -d '{\"open\":false,\"reset\":false}'"
     )
     console.answer("GET", "/v1/status?limit=500", status())
     result = certmesh("status", "--print-request")

@@ -6,6 +6,7 @@ The brokers, the console's client and the gateway's route are real. Only HTTPS i
 import asyncio
 import inspect
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
@@ -21,7 +22,14 @@ from broker.handlers import HANDLERS
 from broker.wire import codec, guests
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, Body, Reply, Request
-from broker.wire.enrollment import CreateInvite, InviteListView, InviteView, ListInvites
+from broker.wire.dashboard import WithdrawDashboardAccess
+from broker.wire.enrollment import (
+    CreateInvite,
+    InviteListView,
+    InviteView,
+    ListInvites,
+    RevokeInvite,
+)
 from broker.wire.fact_levels import SSH_LEVEL
 from broker.wire.facts import RequestForwarded
 from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
@@ -42,9 +50,11 @@ from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.support.mesh.ssh_helpers import certify_host, make_ssh_public_key, report_ssh
 from tests.support.sample_messages import make_sample_message
-from workers.console import forwarding
+from workers.console import forwarding, service_grants
 from workers.gateway.replication import REPLICA_ROUTES
-from workers.shared.httpserver.routes import Caller, HTTPRequest
+from workers.gateway.routes import MESH_ROUTES
+from workers.shared.httpserver.problem import HTTPError
+from workers.shared.httpserver.routes import Caller, HTTPRequest, RouteTable
 
 R = TypeVar("R", bound=Reply)
 KEY = b"k" * 16
@@ -516,3 +526,77 @@ def test_option_that_the_primary_lacks_is_refused_with_advice_to_upgrade(
     with pytest.raises(errors.NotPrimaryError) as refusal:
         console.ask(INVITE, InviteView)
     assert "upgrade" in refusal.value.detail
+
+
+NEW_DRY_RUNS = (
+    guests.ChangeGuestNames("tv", operator="ann"),
+    guests.RevokeGuest("tv", operator="ann"),
+    RemoveStandby("birch", "ann"),
+    RevokeInvite("ab" * 32, "ann"),
+    RevokeToken("ci", "ann"),
+    WithdrawDashboardAccess("carol", operator="ann"),
+)
+"""Release 0.5.0 has these requests, but not their `dry_run` field."""
+
+
+@pytest.mark.parametrize("sent", NEW_DRY_RUNS, ids=lambda sent: type(sent).__name__)
+def test_primary_that_lacks_dry_run_refuses_it(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch, sent: Request
+) -> None:
+    assert b"dry_run" not in encode_envelope(sent)
+    decode = codec.decode_request_envelope
+
+    def decode_without_dry_run(frames: list[bytes]) -> RequestEnvelope:
+        call = decode(frames)
+        return (
+            msgspec.structs.replace(call, request=sent)
+            if type(call.request) is type(sent)
+            else call
+        )
+
+    older = SimpleNamespace(**vars(codec) | {"decode_request_envelope": decode_without_dry_run})
+    monkeypatch.setattr("broker.replication.forwarding.codec", older)
+    envelope = encode_envelope(msgspec.structs.replace(sent, dry_run=True))
+    with pytest.raises(errors.ForbiddenError, match="same release"):
+        send_to_primary(mesh, "birch", envelope)
+
+
+def test_forwarded_dry_run_changes_nothing(mesh: InProcessMesh) -> None:
+    console, ledger = Console(mesh, "birch"), mesh["atlas"].broker.ledger
+    invite_id, before = console.ask(INVITE, InviteView).invite_id, ledger.head
+    console.ask(RevokeInvite(invite_id, "ann", dry_run=True), Ack)
+    assert ledger.head == before
+
+
+@pytest.mark.parametrize("is_primary_older", [False, True])
+def test_relayed_dry_run_of_a_release_is_never_executed(
+    mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch, *, is_primary_older: bool
+) -> None:
+    grant = guests.AuthorizeServiceCertificate("db", ("db.home.arpa",), None, "cedar", "ann")
+    mesh["atlas"].ask(Service.CONSOLE, grant, guests.GuestView)
+    released = [
+        one for one in MESH_ROUTES if not is_primary_older or one.path == guests.RELEASE_PATH
+    ]
+
+    async def call(
+        _primary: NodeEndpoint, path: str, body: Any, kind: Any, _timeout_s: float
+    ) -> Any:
+        try:
+            route, parameters = RouteTable(released).find_route("POST", path)
+        except HTTPError:
+            raise errors.NotFoundError("no such path") from None
+        body = msgspec.structs.replace(body, dry_run=False) if is_primary_older else body
+        assert route.build_request is not None
+        request = HTTPRequest(Caller("", mesh["cedar"].peer), parameters, body=body)
+        return mesh["atlas"].ask(Service.GATEWAY, route.build_request(request), kind)
+
+    relay = SimpleNamespace(call=call, close=lambda: None)
+    monkeypatch.setattr(service_grants, "PrimaryRelay", lambda _paths: relay)
+    cedar, body = mesh["cedar"].broker, guests.ReleaseServiceBody(dry_run=True)
+    serve = service_grants.build_release_route(cedar.paths).serve
+    assert serve is not None
+    with pytest.raises(errors.ConflictError) if is_primary_older else nullcontext():
+        asyncio.run(
+            serve(HTTPRequest(Caller(""), {"name": "db"}, body=body), InProcessRequester(cedar))
+        )
+    assert mesh["atlas"].broker.ledger.find_active_guest_by_label("db") is not None

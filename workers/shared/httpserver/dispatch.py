@@ -23,7 +23,7 @@ from broker import errors
 from broker.wire.base import RedactedRepr, Reply
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
 from broker.wire.operator_names import OPERATOR_HEADER
-from workers.shared.httpserver import routes
+from workers.shared.httpserver import dry_run, routes
 from workers.shared.httpserver.connection import (
     Connection,
     build_problem_response,
@@ -151,6 +151,7 @@ class RequestDispatcher:
             max(self._limits.body_bytes, route.body_bytes)
         ) as body_bytes:
             raw = await self._read_body(request, body_bytes)
+            dry_run.refuse_if_ignored(route, request.query, raw)
             decoded = routes.HTTPRequest(
                 caller=caller,
                 parameters=parameters,

@@ -36,10 +36,14 @@ def enrollment() -> None:
 
 
 @enrollment.command("open")
+@click.option("--reset", is_flag=True, help="Also reset the count of wrong codes.")
 @pass_session
-def open_(ctx: CLIContext) -> None:
-    """Allow hosts to enroll with a TOTP code."""
-    _open_or_close_enrollment(ctx, is_open=True)
+def open_(ctx: CLIContext, *, reset: bool) -> None:
+    """Allow hosts to enroll with a TOTP code.
+
+    After too many wrong codes, a right one needs approval until you pass --reset.
+    """
+    _open_or_close_enrollment(ctx, is_open=True, reset=reset)
 
 
 @enrollment.command()
@@ -132,10 +136,12 @@ def _confirm_totp_secret(api: APIClient, code: str) -> EnrollmentView:
     return api.call(FinishTOTPRotation(digits))
 
 
-def _open_or_close_enrollment(ctx: CLIContext, *, is_open: bool) -> None:
+def _open_or_close_enrollment(ctx: CLIContext, *, is_open: bool, reset: bool = False) -> None:
     api = ctx.create_api_client()
-    changed = ctx.json and api.call(GetEnrollmentStatus()).open != is_open
-    _print_enrollment_status(ctx, api.call(SetTOTPEnrollmentOpen(is_open)), changed=changed)
+    before = api.call(GetEnrollmentStatus()) if ctx.json else None
+    view = api.call(SetTOTPEnrollmentOpen(is_open, reset=reset))
+    changed = before is not None and (before.open != is_open or (reset and before.wrong_codes > 0))
+    _print_enrollment_status(ctx, view, changed=changed)
 
 
 def _print_enrollment_status(
@@ -149,3 +155,5 @@ def _print_enrollment_status(
         ctx.screen.line("the new TOTP key is active; codes from the old key are no longer accepted")
     approval_text = "each join requires approval" if view.approval else "no approval is required"
     ctx.screen.line(f"enrollment {'open' if view.open else 'closed'}; {approval_text}")
+    if view.wrong_codes:
+        ctx.screen.line(f"wrong codes since the last reset: {view.wrong_codes}")

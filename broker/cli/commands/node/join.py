@@ -472,6 +472,8 @@ def _run_enroll_subprocess(
         if message.get("kind") == "retrying":
             ctx.screen.print_note(f"{message.get('detail')}; trying again")
         if message.get("kind") == "pending":
+            if reason := message.get("approval_reason"):
+                ctx.screen.print_note(f"the code is right, but needs approval because {reason}")
             words = "  ".join(map(str, message.get("words", ())))
             ctx.screen.print_note(f"waiting for approval; verification phrase:  {words}")
     if last.get("kind") == "fault":
