@@ -3,7 +3,8 @@
 Each `[notify]` target is a separate queue. Its notifications are leased to the notify worker one at
 a time, oldest first. A failed notification backs off (30 s, doubling up to an hour) while later
 ones go ahead, and the failing target is paused briefly. After a day of failures the notification is
-dropped and logged. A target that refuses a notification for good is not asked again.
+dropped and logged. No refusal counts as final, because a proxy answers 404 for a receiver that is
+only restarting.
 
 Delivery is at least once, even after a crash: an entry is marked as sent in the same commit that
 ends its lease.
@@ -184,7 +185,7 @@ def iter_due_notifications(notifications: NotificationState, caller: Caller) -> 
         for entry in entries:
             notice = entry.notice
             retry_at_ms = cursor.retry_at_ms.get((notice.notice_id, target), 0)
-            if target in entry.pending_targets and retry_at_ms <= caller.now_ms:
+            if target in entry.tries and retry_at_ms <= caller.now_ms:
                 yield (
                     ("notify", target),
                     SendNotification(notifications.node.host, notice, (target,)),
@@ -201,7 +202,7 @@ def compute_next_poll_delay_ms(notifications: NotificationState, caller: Caller)
             cursor.retry_at_ms.get((entry.notice.notice_id, target), 0),
         )
         for entry in _list_pending_outbox_entries(notifications)
-        for target in entry.pending_targets
+        for target in entry.tries
         if not notifications.processes.leases.is_item_leased(("notify", target))
     ]
     soonest = min(due_times_ms, default=caller.now_ms + POLL_DELAY_MS_MAX) - caller.now_ms
@@ -232,10 +233,7 @@ def record_delivery_result(
         delivered,
         item.waiting,
         sanitize_line(sent.detail, delivery.ERROR_LENGTH_MAX),
-        permanent=sent.permanent,
     )
-    if sent.permanent:
-        _log_dropped_notification(batch, entry, f"{', '.join(item.waiting)} refused it")
     if previous in notifications.cursor.unwritten:
         batch.after_commit.append(lambda: setattr(notifications.cursor, "unwritten", (entry,)))
     else:
@@ -256,7 +254,7 @@ def _back_off_failed_targets(
     cursor = notifications.cursor
     for target in item.waiting:
         failures, _ = entry.tries.get(target, (0, ""))
-        if target in entry.pending_targets:
+        if target in entry.tries:
             cursor.retry_at_ms[(entry.notice.notice_id, target)] = (
                 from_ms + delivery.compute_retry_delay_ms(failures)
             )

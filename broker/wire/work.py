@@ -238,14 +238,12 @@ class DryRunHookResult(Message, frozen=True, tag="hook-tried"):
 class NotificationResult(Message, frozen=True, tag="sent"):
     """Result of `SendNotification`: the targets that accepted it, and why others did not.
 
-    `retry_after_ms` is the delay that a target requested, or 0. `permanent` means that the target
-    refused the notification and would refuse it again.
+    `retry_after_ms` is the delay that a target requested, or 0.
     """
 
     taken: tuple[Text, ...]
     detail: Text = ""
     retry_after_ms: Count = 0
-    permanent: bool = False
 
 
 class ChallengeValidationResult(Message, frozen=True, tag="validated"):

@@ -28,13 +28,12 @@ _TAGS: Mapping[Severity, str] = MappingProxyType(
 
 
 class NotificationSendError(Exception):
-    """A target did not accept a notification. `permanent` means that a retry cannot help."""
+    """A target did not accept a notification."""
 
-    def __init__(self, detail: str, retry_after_ms: int = 0, *, permanent: bool = False) -> None:
+    def __init__(self, detail: str, retry_after_ms: int = 0) -> None:
         super().__init__(detail)
         self.detail = detail
         self.retry_after_ms = retry_after_ms
-        self.permanent = permanent
 
 
 def to_single_line(text: str, limit: int) -> str:

@@ -204,9 +204,7 @@ class NotifyLoop:
 def _to_notification_result(target: str, answer: str | Exception) -> wire.NotificationResult:
     """Convert the return value or exception of a send to a `NotificationResult`."""
     if isinstance(answer, NotificationSendError):
-        return wire.NotificationResult(
-            (), answer.detail[:DETAIL_LENGTH_MAX], answer.retry_after_ms, answer.permanent
-        )
+        return wire.NotificationResult((), answer.detail[:DETAIL_LENGTH_MAX], answer.retry_after_ms)
     if isinstance(answer, MeshError):
         hint = f" ({answer.hint})" if answer.hint else ""
         return wire.NotificationResult((), f"{answer.detail}{hint}"[:DETAIL_LENGTH_MAX])

@@ -24,8 +24,6 @@ from workers.shared.peers.abortable_sockets import OpenSockets
 
 PORTS = {"smtp": 25, "smtps": 465, "smtp+plain": 25}
 AUTH_CONTINUE, AUTH_ACCEPTED = 334, 235
-PERMANENT = range(500, 600)
-"""Replies after which the same request should not be repeated (RFC 5321, section 4.2.1)."""
 REPLY_LENGTH_MAX = 160
 TIMED_OUT = "timed out"
 
@@ -140,7 +138,6 @@ def _log_in(smtp: smtplib.SMTP, user: bytes, password: bytes) -> None:
 
 def _convert_smtp_error(error: smtplib.SMTPException) -> logic.NotificationSendError:
     if isinstance(error, smtplib.SMTPRecipientsRefused):
-        # The lowest code is a temporary one if there is any.
         return _convert_reply(
             "server rejected all recipients with", *min(error.recipients.values())
         )
@@ -155,4 +152,4 @@ def _convert_smtp_error(error: smtplib.SMTPException) -> logic.NotificationSendE
 def _convert_reply(prefix: str, code: int, reply: bytes | str) -> logic.NotificationSendError:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
     detail = logic.to_single_line(f"{prefix} {code}: {text}", REPLY_LENGTH_MAX)
-    return logic.NotificationSendError(detail, permanent=code in PERMANENT)
+    return logic.NotificationSendError(detail)

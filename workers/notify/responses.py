@@ -1,4 +1,4 @@
-"""Sans-IO reading of a receiver's HTTP response: why it refused, and whether to try again."""
+"""Sans-IO reading of a receiver's HTTP response: why it refused, and when to try again."""
 
 import contextlib
 import re
@@ -13,8 +13,6 @@ RETRY_S_MAX = 3_600
 REASON_LENGTH_MAX = 160
 SECRET_LENGTH_MIN = 4
 OK = range(200, 300)
-PERMANENT = frozenset({301, 308, *range(400, 500)}) - {408, 409, 423, 425, 429}
-"""Statuses that the same request would get again (RFC 9110, section 15)."""
 _REASON_FIELDS = ("errorDescription", "message", "error", "detail")
 
 
@@ -35,11 +33,7 @@ def check_http_response(
             reason = reason.replace(secret, "...")
     reason = to_single_line(" ".join(reason.split()), REASON_LENGTH_MAX)
     wait_ms = round(min(max(_parse_retry_after_s(retry_after, now), 0), RETRY_S_MAX) * 1000)
-    raise NotificationSendError(
-        f"returned HTTP status {status}{reason and f': {reason}'}",
-        wait_ms,
-        permanent=status in PERMANENT and not wait_ms,
-    )
+    raise NotificationSendError(f"returned HTTP status {status}{reason and f': {reason}'}", wait_ms)
 
 
 def _parse_retry_after_s(text: str, now: float) -> float:

@@ -35,8 +35,6 @@ ERROR_LENGTH_MAX = 300
 
 TargetAttempts = tuple[int, str]
 """The number of failed attempts at a target, and the last error."""
-REFUSED = -1
-"""Takes the place of the number of attempts once a target has refused for good."""
 
 
 class OutboxEntry(msgspec.Struct, frozen=True):
@@ -47,11 +45,6 @@ class OutboxEntry(msgspec.Struct, frozen=True):
     state: str
     attempts: int
     tries: Mapping[str, TargetAttempts]
-
-    @property
-    def pending_targets(self) -> tuple[str, ...]:
-        """The targets that are still to be tried."""
-        return tuple(name for name, (failures, _) in self.tries.items() if failures != REFUSED)
 
     @property
     def line(self) -> NotificationOutboxEntry:
@@ -69,33 +62,23 @@ class OutboxEntry(msgspec.Struct, frozen=True):
         )
 
     def copy_with_delivery_attempt_result(
-        self,
-        delivered: Collection[str],
-        tried: Collection[str],
-        error: str,
-        *,
-        permanent: bool = False,
+        self, delivered: Collection[str], tried: Collection[str], error: str
     ) -> "OutboxEntry":
         """Return the entry updated with the result of an attempt at the targets in `tried`."""
         pending = {
-            name: (
-                REFUSED if permanent else attempt[0] + 1,
-                error[:ERROR_LENGTH_MAX] or "not delivered",
-            )
+            name: (attempt[0] + 1, error[:ERROR_LENGTH_MAX] or "not delivered")
             if name in tried
             else attempt
             for name, attempt in self.tries.items()
             if name not in delivered
         }
-        entry = replace(self, attempts=self.attempts + 1, tries=pending)
-        state = "waiting" if entry.pending_targets else "dropped" if pending else "sent"
-        return replace(entry, state=state)
+        state = "waiting" if pending else "sent"
+        return replace(self, attempts=self.attempts + 1, tries=pending, state=state)
 
     def copy_without_targets(self, removed: Collection[str]) -> "OutboxEntry":
         """Return the entry without the given targets, which are no longer configured."""
         pending = {name: attempt for name, attempt in self.tries.items() if name not in removed}
-        entry = replace(self, tries=pending)
-        return replace(entry, state="waiting" if entry.pending_targets else "dropped")
+        return replace(self, tries=pending, state="waiting" if pending else "dropped")
 
     def is_expired(self, now: UnixSeconds) -> bool:
         """Return whether to stop retrying this notification because it is too old.
@@ -107,7 +90,8 @@ class OutboxEntry(msgspec.Struct, frozen=True):
 
 def compute_retry_delay_ms(failures: int) -> int:
     """Return the retry delay after consecutive failures: 30 s, doubling up to an hour."""
-    return compute_backoff_ms(failures - 1, RETRY_MS_MIN, RETRY_MS_MAX)
+    # Release 0.5.0 stored -1 failures for a target that had refused.
+    return compute_backoff_ms(max(0, failures - 1), RETRY_MS_MIN, RETRY_MS_MAX)
 
 
 WINDOW_MS = 600_000

@@ -307,22 +307,20 @@ def _settings_with_notify_targets(node: InProcessNode, **notify: str) -> Any:
     )
 
 
-def test_permanent_refusal_is_shown_and_not_retried_even_after_a_restart(home: Path) -> None:
-    with mesh_with_notifications(home, notify=WEBHOOK_AND_NTFY) as mesh:
+def test_refusal_that_an_older_release_stored_as_final_is_retried(home: Path) -> None:
+    with mesh_with_notifications(home) as mesh:
         atlas = mesh["atlas"]
         send_test_notification(atlas)
+        (row,) = atlas.broker.ledger.list_pending_outbox_entries()
+        atlas.broker.ledger.update_outbox_entry(row._replace(tries={"webhook": (-1, "404")}))
         worker = atlas.broker.register_worker(Service.NOTIFY)
         lease, _ = _require_notification_lease(atlas, worker)
-        report_notification_delivery(atlas, worker, lease, detail="no_service", permanent=True)
-        atlas.restart()
-        worker = atlas.broker.register_worker(Service.NOTIFY)
-        lease, item = _require_notification_lease(atlas, worker)
-        assert (item.waiting, claim_next_notification_to_send(atlas, worker)) == (("ntfy",), None)
-        report_notification_delivery(atlas, worker, lease, "ntfy")
-        entry = get_newest_notification(atlas)
-        assert (entry.state, entry.last_error) == ("dropped", "webhook: no_service")
-        send_test_notification(atlas)
-        assert _require_notification_lease(atlas, worker)[1].waiting == ("webhook",)
+        report_notification_delivery(atlas, worker, lease, detail="returned HTTP status 404")
+        assert claim_next_notification_to_send(atlas, worker) is None
+        mesh.clock.advance(31_000)
+        lease, _ = _require_notification_lease(atlas, worker)
+        report_notification_delivery(atlas, worker, lease, "webhook")
+        assert get_newest_notification(atlas).state == "sent"
 
 
 def test_test_notification_can_go_to_one_target(home: Path) -> None:

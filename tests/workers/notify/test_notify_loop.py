@@ -312,7 +312,7 @@ def _make_empty_response(status: int = 204) -> CannedResponse:
     return CannedResponse(b"", status)
 
 
-def test_burst_is_spaced_out_and_a_permanent_refusal_is_reported(paths: Paths) -> None:
+def test_burst_is_spaced_out_and_a_refusal_is_reported(paths: Paths) -> None:
     arrivals_ms = []
 
     def refuse(_: object) -> CannedResponse:
@@ -323,4 +323,4 @@ def test_burst_is_spaced_out_and_a_permanent_refusal_is_reported(paths: Paths) -
     with PlainHTTPServer(refuse) as server:
         harness.run_iteration(make_settings_with_notify(teams=server.url))
     assert arrivals_ms[1] - arrivals_ms[0] >= 250  # a lower bound, which load cannot break
-    assert [sent.permanent for sent in harness.get_results_by_lease_id().values()] == [True, True]
+    assert [sent.taken for sent in harness.get_results_by_lease_id().values()] == [(), ()]

@@ -94,19 +94,19 @@ def test_ntfy_user_logs_in_with_basic_authentication(paths: Paths) -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "body", "reason", "permanent"),
+    ("status", "body", "reason"),
     [
-        (400, b"no_text", "no_text", True),
-        (404, b'{"message": "Unknown Webhook", "code": 10015}', "Unknown Webhook", True),
-        (401, b'{"error": "Unauthorized", "errorDescription": "bad token"}', "bad token", True),
-        (400, b'{"error": {"code": "X", "message": "flow is off"}}', "flow is off", True),
-        (404, b"Cannot POST /hook/T0K3N\x1b", "Cannot POST ...", True),
-        (502, b"<html><title>Bad Gateway</title></html>", "Bad Gateway", False),
-        (429, b"rate_limited", "rate_limited", False),
+        (400, b"no_text", "no_text"),
+        (404, b'{"message": "Unknown Webhook", "code": 10015}', "Unknown Webhook"),
+        (401, b'{"error": "Unauthorized", "errorDescription": "bad token"}', "bad token"),
+        (400, b'{"error": {"code": "X", "message": "flow is off"}}', "flow is off"),
+        (404, b"Cannot POST /hook/T0K3N\x1b", "Cannot POST ..."),
+        (502, b"<html><title>Bad Gateway</title></html>", "Bad Gateway"),
+        (429, b"rate_limited", "rate_limited"),
     ],
 )
 def test_refusal_has_the_receivers_reason(
-    paths: Paths, status: int, body: bytes, reason: str, *, permanent: bool
+    paths: Paths, status: int, body: bytes, reason: str
 ) -> None:
     with (
         PlainHTTPServer(lambda _: CannedResponse(body, status)) as server,
@@ -114,7 +114,6 @@ def test_refusal_has_the_receivers_reason(
     ):
         deliver(make_notify_settings(slack=f"{server.url}/hook/T0K3N"), paths)
     assert caught.value.detail.strip() == f"returned HTTP status {status}: {reason}"
-    assert caught.value.permanent is permanent
 
 
 @pytest.mark.parametrize(
@@ -125,7 +124,7 @@ def test_refusal_has_the_receivers_reason(
 def test_retry_after_is_honored_whatever_the_status(header: str, wait_ms: int) -> None:
     with pytest.raises(NotificationSendError) as caught:
         check_http_response(403, header, b"", now=100)
-    assert (caught.value.retry_after_ms, caught.value.permanent) == (wait_ms, False)
+    assert caught.value.retry_after_ms == wait_ms
 
 
 def test_mesh_roots_are_trusted_and_follow_a_rollover(paths: Paths) -> None:
@@ -182,13 +181,11 @@ def test_smtp_password_is_sent_as_utf8(paths: Paths, mechanism: bytes) -> None:
         assert sink.mails[0].login == "|ann|grün"
 
 
-@pytest.mark.parametrize(("reply", "permanent"), [(b"451 later", False), (b"550 never", True)])
-def test_only_5xx_smtp_replies_are_permanent(
-    paths: Paths, reply: bytes, *, permanent: bool
-) -> None:
+@pytest.mark.parametrize("reply", [b"451 later", b"550 never"])
+def test_smtp_refusal_has_the_servers_reply(paths: Paths, reply: bytes) -> None:
     with RecordingSMTPServer(mail=reply) as sink, pytest.raises(NotificationSendError) as caught:
         deliver(make_notify_settings(smtp=f"smtp+plain://{sink.address}", **MAIL), paths)
-    assert caught.value.permanent is permanent
+    assert reply.decode().replace(" ", ": ") in caught.value.detail
 
 
 def test_shared_ca_file_does_not_cut_off_a_chat_service(
