@@ -57,6 +57,7 @@ from broker.roster import (
     trust_and_crl,
 )
 from broker.sharing import handlers as sharing_requests
+from broker.sharing import reporters
 from broker.ssh import authority as ssh_authority
 from broker.ssh import hosts as ssh_hosts
 from broker.ssh import revocation as ssh_revocation
@@ -137,6 +138,7 @@ HANDLERS = collect_declared_handlers(
     copy_status,
     outbox,
     sharing_requests,
+    reporters,
     compliance,
     metrics,
     sessions,

@@ -29,7 +29,7 @@ from broker.node.clock import check_and_log_clock_skew
 from broker.node.deployments import record_own_reports
 from broker.node.membership import read_membership, repair_membership_file
 from broker.node.presence import RESAVE_INTERVAL_MS, save_changed_member_presence
-from broker.notifications import event_alerts, outbox, problem_alerts
+from broker.notifications import event_alerts, outage_report, outbox, problem_alerts
 from broker.notifications.monitor import scan_for_alerts
 from broker.notifications.storage_alert import update_storage_alert
 from broker.processes.registry import release_expired_or_dead_worker_leases
@@ -42,6 +42,7 @@ from broker.runtime import last_tick
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.sharing import apply as shared_settings
+from broker.sharing import reporters
 from broker.sharing.observe import resolve_names_if_due
 from broker.ssh.authority import update_published_ssh_ca_keys
 from broker.status.metrics import count_next_page_of_members
@@ -186,6 +187,7 @@ class PeriodicTasks:
         restored_services.close_finished_reviews(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)
+        reporters.run_periodic_tasks(subsystems.sharing, batch, now_ms, now)
         keeper.scan_if_due(subsystems.backups, now_ms)
         resolve_names_if_due(subsystems.sharing, now_ms)
         start_backup_if_due(subsystems.backups, now_ms, now)
@@ -199,6 +201,7 @@ class PeriodicTasks:
         self._run_alert_scan(batch, now)
         self._assess_health(batch, Tick(now_ms, now))
         prune_departed_members(subsystems.roster, batch, now)
+        outage_report.update(subsystems.notifications, batch, Tick(now_ms, now))
         outbox.queue_new_alerts(subsystems.notifications, batch, now_ms, now)
         self._load_or_repair_membership_file(batch, now_ms)
         save_contact(subsystems.node)

@@ -47,6 +47,7 @@ from broker.node.logic.presence import PresenceTable
 from broker.node.membership import get_local_node_name, reconcile_with_ledger
 from broker.node.presence import load_saved_member_presence
 from broker.node.state import MeshStateLearnedFromPeers, NodeState
+from broker.notifications import outage_report
 from broker.notifications.deduplication import list_alerts_sent_by_this_node
 from broker.notifications.state import NotificationState
 from broker.processes.logic.lease import LeaseTable
@@ -62,7 +63,7 @@ from broker.roster.lifecycle import start_renewal
 from broker.roster.state import RosterState
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
-from broker.sharing import gaps, observe
+from broker.sharing import gaps, observe, reporters
 from broker.sharing.state import SharingState
 from broker.status.logic.counts import make_recorder_with_counters_at_zero
 from broker.status.state import StatusState
@@ -211,6 +212,10 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     failover.report_slots = partial(theft.report_slots, subsystems.status)
     failover.report_features = partial(observe.report_features, subsystems.sharing)
     subsystems.replication.find_gaps = partial(gaps.find, subsystems.sharing)
+    roster, notifications = subsystems.roster, subsystems.notifications
+    roster.lend_targets = partial(reporters.answer_heartbeat, subsystems.sharing)
+    roster.on_heartbeat_sent = partial(outage_report.record_heartbeat, notifications)
+    roster.on_heartbeat_answered = partial(outage_report.record_answer, notifications)
     subsystems.sharing.use_settings = partial(_replace_settings, subsystems)
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
     subsystems.processes.has_guest_probes = lambda: bool(subsystems.guests.probes.checks)

@@ -118,6 +118,7 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "ca policy set": ("ca policy set leaf_lifetime=60d",),
     "doctor": ("doctor", "doctor --fix"),
     "logs": ("logs --level warning", "logs renewal --follow"),
+    "notify reporters": ("notify reporters", "notify reporters auto", "notify reporters off"),
     "notify add": (
         "notify add ntfy https://ntfy.example.org/certmesh --secret-file token.txt",
         "notify add ntfy http://192.168.1.20:9000/certmesh --allow-http",

@@ -42,6 +42,9 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "access.ended": "an operator asked to end the access of {person}",
         "access.owner_set": "the owner of the {what} {name} was set to {person}",
         "backup.copies_set": "backup copies were set to {choice}",
+        "notify.reporters_set": "reporting of the CA's failure by members was set to {mode}",
+        "notify.targets_lent": "{member} gets these alert targets, to report the CA's failure: "
+        "{targets}",
         "settings.shared": "the {feature} settings of all key holders were changed",
         "join.refused": "a join request from {host} at {source} was rejected: {code}",
         "approval.pending": "{host} at {source} requested to join",
@@ -225,6 +228,16 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "ssh.revoked",
         lambda fields: not fields.get("label"),
         "an SSH {usage} revocation was recovered: {reason}",
+    ),
+    (
+        "notify.targets_lent",
+        lambda fields: bool(fields.get("earlier")),
+        "{member} reported that it has held these alert targets: {earlier}",
+    ),
+    (
+        "notify.targets_lent",
+        lambda fields: not fields.get("targets"),
+        "{member} no longer gets the alert targets",
     ),
     (
         "settings.shared",

@@ -3,13 +3,22 @@
 from broker.display import standby_text
 from broker.display.duration import format_age
 from broker.text import abbreviate_list
+from broker.units import DAY_S
 from broker.wire.backup_copies import BackupCopies, CopyHolder
 from broker.wire.node import StatusView
+
+OUTDATED_S = 7 * DAY_S
+"""A keeper that is on gets a new copy within a day of any change."""
 
 
 def summarize(view: StatusView) -> str:
     """Return the sentence for `status` and the dashboard, or "" if there is nothing to say."""
     copies, has_standby = view.backup_copies, bool(standby_text.list_standbys(view.standbys))
+    if view.kept_backup_at is not None and view.node.role == "member":
+        return (
+            f"This host keeps a copy of the CA's backup (made "
+            f"{format_age(view.kept_backup_at, view.now)}), so do not store the recovery kit on it."
+        )
     if copies and copies.mode == "auto" and not copies.holders and has_standby:
         return ""  # no member could keep one, and the CA is on a second disk anyway
     return describe(copies, view.now)
@@ -30,8 +39,18 @@ def describe(copies: BackupCopies | None, now: int) -> str:
 
 def has_usable(copies: BackupCopies | None) -> bool:
     """Return whether a keeper has a copy that the current recovery kit opens."""
+    return bool(_list_usable(copies))
+
+
+def has_recent(copies: BackupCopies | None, now: int) -> bool:
+    """Return whether such a copy is current, or at least not long out of date."""
+    usable = _list_usable(copies)
+    return any(one.is_current or now - one.copies[0].created_at < OUTDATED_S for one in usable)
+
+
+def _list_usable(copies: BackupCopies | None) -> list[CopyHolder]:
     holders = copies.holders if copies else ()
-    return any(one.is_keeper and one.copies and not one.needs_other_kit for one in holders)
+    return [one for one in holders if one.is_keeper and one.copies and not one.needs_other_kit]
 
 
 def describe_state(holder: CopyHolder) -> str:

@@ -31,6 +31,7 @@ from broker.ledger.notifications import NotificationStore
 from broker.ledger.owners import OwnerQueries
 from broker.ledger.remote_workers import RemoteWorkerGrantQueries
 from broker.ledger.replica import JournalReplicationStore
+from broker.ledger.reporters import ReporterQueries
 from broker.ledger.reusable_invites import ReusableInviteQueries
 from broker.ledger.revocation_queries import RevocationQueries
 from broker.ledger.rollover import RolloverQueries
@@ -70,6 +71,7 @@ class Ledger(
     RolloverQueries,
     ExternalRootQueries,
     SharedSettingsQueries,
+    ReporterQueries,
     RootKeyQueries,
     NotificationStore,
     JournalReplicationStore,

@@ -62,6 +62,8 @@ PROJECTION_TABLES = (
     "acme_orders",
     "acme_proofs",
     "shared_settings",
+    "reporters_mode",
+    "lent_targets",
 )
 """In foreign key order. Tables are dropped in reverse."""
 
@@ -587,6 +589,17 @@ PROJECTIONS: tuple[str, ...] = (
         feature TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,
         stamp TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE reporters_mode (
+        id INTEGER PRIMARY KEY CHECK (id = 1),
+        mode TEXT NOT NULL,
+        stamp TEXT NOT NULL
+    ) STRICT""",
+    """CREATE TABLE lent_targets (
+        member_id TEXT NOT NULL,
+        kind TEXT NOT NULL,
+        is_current INTEGER NOT NULL,
+        PRIMARY KEY (member_id, kind)
     ) STRICT, WITHOUT ROWID""",
 )
 

@@ -34,6 +34,7 @@ from broker.processes.logic.lease import WorkLease
 from broker.processes.state import Candidate, LeasableWorkCallbacks
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
+from broker.sharing import lent_targets
 from broker.units import Millis, UnixSeconds
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
@@ -58,6 +59,12 @@ def is_event_enabled(notifications: NotificationState, event: NoticeEvent) -> bo
     """Return whether a target is configured and notifications for this event are enabled."""
     notify = notifications.settings.notify
     return bool(notify.configured_target_names) and (event == "notify.test" or event in notify.on)
+
+
+def _list_all_targets(notifications: NotificationState) -> tuple[str, ...]:
+    """Return this node's own targets, and those that it only tells of the CA's failure."""
+    lent = lent_targets.list_names(notifications.health.sharing)
+    return (*notifications.settings.notify.configured_target_names, *lent)
 
 
 def queue_new_alerts(
@@ -179,7 +186,7 @@ def iter_due_notifications(notifications: NotificationState, caller: Caller) -> 
     """Yield, for each target that is not paused, the oldest notification that is due."""
     cursor = notifications.cursor
     entries = _list_pending_outbox_entries(notifications)
-    for target in notifications.settings.notify.configured_target_names:
+    for target in _list_all_targets(notifications):
         if cursor.paused_until_ms.get(target, 0) > caller.now_ms:
             continue
         for entry in entries:
@@ -266,7 +273,7 @@ def _back_off_failed_targets(
 
 def _prune_outbox(notifications: NotificationState, batch: Batch, now: UnixSeconds) -> None:
     """Drop entries that have failed for a day, and targets that are no longer configured."""
-    targets = frozenset(notifications.settings.notify.configured_target_names)
+    targets = frozenset(_list_all_targets(notifications))
     waiting = _read_pending_entries_from_ledger(notifications)
     for entry in waiting:
         removed = frozenset(entry.tries) - targets
@@ -355,7 +362,7 @@ def send_test_notification(
     Raises:
         NotFoundError: No notification target is configured, or not the requested one.
     """
-    names = notifications.settings.notify.configured_target_names
+    names = _list_all_targets(notifications)
     if not names or request.target not in {"", *names}:
         raise NotFoundError(
             f"no {request.target[:64] or 'notification'} target is configured",
@@ -364,7 +371,9 @@ def send_test_notification(
     notice = make_notification_builder(notifications, caller.now).build_test_notification(
         generate_notification_id(notifications), request.operator
     )
-    queue_notification(notifications, batch, notice, *filter(None, [request.target]))
+    queue_notification(
+        notifications, batch, notice, *([request.target] if request.target else names)
+    )
     # Unpause the targets, so that an operator who just fixed one gets an immediate result.
     batch.after_commit.append(notifications.cursor.paused_until_ms.clear)
     return _build_notification_list_view(notifications, 1 + LISTED_WITH_TEST)
@@ -379,7 +388,7 @@ def _build_notification_list_view(
     ]
     return NotificationsView(
         notices=tuple(entry.line for entry in entries),
-        targets=notifications.settings.notify.configured_target_names,
+        targets=_list_all_targets(notifications),
     )
 
 

@@ -14,6 +14,7 @@ from broker.notifications.logic.delivery import NotificationRateLimitWindow, Out
 from broker.processes.state import ProcessRegistry
 from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import HealthProblem
+from broker.wire.reporters import TargetOffer
 
 
 class AlertScanAndRetryState(msgspec.Struct):
@@ -51,6 +52,26 @@ class AlertScanAndRetryState(msgspec.Struct):
     problem_gone_ms: dict[str, int] = msgspec.field(default_factory=dict)
 
 
+class OutageWatch(msgspec.Struct):
+    """What a member has seen of its heartbeats. See `broker.notifications.outage_report`.
+
+    Attributes:
+        asked_ms: When it last sent one.
+        silent_since_ms: When it sent the first one that counts as unanswered.
+        has_answer: Whether an answer has arrived that has not been acted on.
+        offer: The primary's offer, until it has been stored.
+        is_withdrawn: Whether the primary's last answer had no offer.
+        delete_at_ms: When withdrawn targets are deleted at the latest.
+    """
+
+    asked_ms: int = 0
+    silent_since_ms: int | None = None
+    has_answer: bool = False
+    offer: TargetOffer | None = None
+    is_withdrawn: bool = False
+    delete_at_ms: int = 0
+
+
 class NotificationState(Subsystem):
     """State of the notification subsystem."""
 
@@ -59,3 +80,4 @@ class NotificationState(Subsystem):
     processes: ProcessRegistry
     health: HealthState
     cursor: AlertScanAndRetryState = msgspec.field(default_factory=AlertScanAndRetryState)
+    watch: OutageWatch = msgspec.field(default_factory=OutageWatch)

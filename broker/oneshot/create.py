@@ -158,6 +158,7 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         policy=request.policy,
         root_crl=authority.root_crl,
         backup_copies=request.backup_copies,
+        reporters=request.reporters,
         recovery_key=recovery_kit.derive_recovery_public_key(recovery),
         sealed_root_key=shared_root_key.encrypt_with_secret(
             authority.root, authority.root_key, sealed, recovery, os.urandom

@@ -169,6 +169,7 @@ class ProcessRegistry(Subsystem):
         grant_of: Looks up the current grant of a CURVE key.
         has_guest_probes: Returns whether this node has guests to probe.
         restart_locks_ca: Returns whether a restarted broker could not unlock the CA again.
+        is_reporter: Whether this member holds alert targets to report the CA's failure.
         once_needed: The on-demand programs that the settings have needed since the broker started.
         remote_port: The state of the listener for remote workers.
         remote_renewals: Renewals completed by remote workers, by grant ID.
@@ -188,11 +189,21 @@ class ProcessRegistry(Subsystem):
     remote_port: RemoteListenerState = msgspec.field(default_factory=RemoteListenerState)
     remote_renewals: Counter[str] = msgspec.field(default_factory=Counter)
     once_needed: set[Service] = msgspec.field(default_factory=set)
+    is_reporter: bool = False
+
+    def set_reporter(self, *, is_reporter: bool) -> bool:
+        """Record whether this member is a reporter, and return whether that has changed."""
+        if is_reporter == self.is_reporter:
+            return False
+        self.once_needed.update(self.list_needed_programs())
+        self.is_reporter = is_reporter
+        return True
 
     def list_needed_programs(self) -> tuple[Service, ...]:
-        """Return which of the ACME and notify programs the settings need."""
+        """Return which of the ACME and notify programs this node needs."""
         acme = (Service.ACME,) if self.settings.listen.acme else ()
-        return (*acme, Service.NOTIFY) if self.settings.notify.configured_target_names else acme
+        has_targets = self.is_reporter or self.settings.notify.configured_target_names
+        return (*acme, Service.NOTIFY) if has_targets else acme
 
     def list_unneeded_programs(self) -> tuple[Service, ...]:
         """Return the programs that were turned off while this broker was running."""

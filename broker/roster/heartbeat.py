@@ -91,11 +91,12 @@ def record_heartbeat(
         _start_recovery_if_journal_lacks_entries(roster, batch, caller, member, request)
     if not presence.timer_s:
         _pass_member_observations_to_election(roster, batch, caller, member, request)
-    copy_offer = None
+    copy_offer = target_offer = None
     if node.is_active_primary and not original_address:
         _record_changes_on_primary(roster, batch, caller, member, request)
         if request.copies is not None:
             copy_offer = roster.answer_copy_report(member, request.copies, caller.now)
+        target_offer = roster.lend_targets(batch, member, request, caller.now)
     _, bundle = get_or_sign_trust_bundle(roster.authority, batch, caller.now)
     return HeartbeatAnswer(
         valid=request.pin == mesh.pin
@@ -114,6 +115,7 @@ def record_heartbeat(
         renew_at=mesh.policy.renew_at,
         twin=original_address,
         copy_offer=copy_offer,
+        target_offer=target_offer,
         wants_bundle=member_queries.is_bundle_version_unseen(
             roster.failover, member.host, _get_bundle_version(request)
         ),
@@ -368,6 +370,7 @@ def prepare_heartbeat(
         ),
         deployments_for=outdated,
         copies=node.own_copies,
+        reporter=roster.on_heartbeat_sent(caller.now_ms) if targets else None,
         check_crl=revocation_checks.get_crl_number_in_use(roster, caller.now_ms),
         sessions=sessions.list_people(roster, caller.now_ms),
     )
@@ -415,6 +418,10 @@ def handle_heartbeat_reply(
     observation = msgspec.structs.replace(observation, is_reply=True)
     feed_peer_message_to_election(roster.failover, batch, observation, answer.gossip, caller.now_ms)
     _announce_newer_bundle(node, batch, answer)
+    followed = node.get_remote_primary_endpoint()
+    roster.on_heartbeat_answered(
+        answer, caller, is_from_primary=followed is not None and followed.host == request.host
+    )
     journal_head_witness.save_newest_seen_journal_head(roster.audit, batch, caller.now_ms)
     _record_clock_offset(roster, caller, request)
     _update_primary_endpoint(roster, batch, request.host, answer)

@@ -19,7 +19,7 @@ from broker.node.deployments import save_changed_reports
 from broker.node.presence import compute_possibly_online_timeout_s
 from broker.replication import key_custody, theft_reviews
 from broker.replication.long_poll import count_live_and_caught_up_standbys
-from broker.roster import replacement
+from broker.roster import alert_secrets, replacement
 from broker.roster.member_views import MemberSummaryBuilder, build_member_summary
 from broker.roster.state import RosterState
 from broker.text import TEXT_LENGTH_MAX
@@ -191,6 +191,7 @@ def get_member(
         invite_id=invite.invite_id if invite else "",
         invite_pattern=invite.pattern if invite else "",
         ca_key=theft_reviews.get_custody(roster.ledger, member),
+        alert_secrets=alert_secrets.describe(roster.node, member),
         replacement=replacement.list_steps(roster.node, member),
         predecessor=replacement.list_predecessor_steps(roster.ledger, member, caller.now),
         certificates=tuple(
@@ -307,6 +308,7 @@ def _build_revocation_report(
     return wire.RevocationAnswer(
         open_invite_id=invite.invite_id if invite and is_open else "",
         ca_key=theft_reviews.get_custody(roster.ledger, member),
+        alert_secrets=alert_secrets.describe(roster.node, member),
         ssh_keys=ssh_keys,
         unproven_ssh_keys=unproven_ssh_keys,
         restored_at=restored_at if may_lack_serials else None,

@@ -7,6 +7,7 @@ import msgspec
 
 from broker.audit.state import AuditState
 from broker.authority.state import AuthorityState
+from broker.core.batch import Batch
 from broker.core.state import CoreState
 from broker.core.subsystem import Subsystem
 from broker.enrollment.state import EnrollmentState
@@ -19,7 +20,9 @@ from broker.roster.revocation_positions import RevocationPositions
 from broker.units import Millis, UnixSeconds
 from broker.wire.backup_copies import CopyOffer, CopyReport
 from broker.wire.dashboard import DashboardSession
+from broker.wire.reporters import ReporterStatus, TargetOffer
 from broker.wire.revocation_checks import ReportSites
+from broker.wire.roster import RecordHeartbeat
 
 
 class RosterState(Subsystem):
@@ -50,6 +53,11 @@ class RosterState(Subsystem):
     answer_copy_report: Callable[[MemberRow, CopyReport, UnixSeconds], CopyOffer | None] = (
         lambda *_: None
     )
+    lend_targets: Callable[[Batch, MemberRow, RecordHeartbeat, UnixSeconds], TargetOffer | None] = (
+        lambda *_: None
+    )
+    on_heartbeat_sent: Callable[[Millis], ReporterStatus | None] = lambda _: None
+    on_heartbeat_answered: Callable[..., None] = lambda *_, **__: None
     prune_queue: deque[str] = msgspec.field(default_factory=deque)
     partial_crls: bytes = b""
     check_report: tuple[int, Millis] | None = None

@@ -21,7 +21,7 @@ from broker.display.duration import Duration
 from broker.errors import SettingsError
 from broker.settings import shared, validation
 from broker.settings.hooks import fill_in_default_hook_events
-from broker.settings.sections import Settings
+from broker.settings.sections import NotifySettings, Settings
 from broker.settings.toml_parsing import parse_lenient_toml, read_toml_text
 from broker.settings.values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 
@@ -116,6 +116,14 @@ def _build_variable_error(variable: str, reason: object) -> SettingsError:
         f"environment variable {variable}: {reason}",
         hint=f"correct or unset {variable}; it overrides certmesh.toml",
     )
+
+
+def parse_lent_targets(values: Mapping[str, Any]) -> NotifySettings:
+    """Validate the `[notify]` keys that a reporter was lent, without those of a newer release."""
+    known = {key: values[key] for key in NotifySettings.__struct_fields__ if key in values}
+    if "on" in known:
+        known["on"] = [event for event in NotifySettings().on if event in known["on"]]
+    return parse_settings({"notify": msgspec.to_builtins(known)}, "lent targets").notify
 
 
 def parse_settings(raw: Mapping[str, Any], source: str) -> Settings:

@@ -115,10 +115,10 @@ def _derive_local_copy(
 ) -> tuple[store.LocalCopy, frozenset[str]]:
     """Return the local copy as it should be, and the features that cannot be decrypted."""
     if not is_key_holder(sharing):
-        return store.LocalCopy(), frozenset()
+        return store.LocalCopy(lent=before.lent), frozenset()
     mesh, keys = sharing.node.get_mesh_row(), list_keys(sharing)
     if mesh is None:
-        return replace(before, keys=keys), frozenset()
+        return replace(before, keys=keys, lent=None), frozenset()
     features, sealed = {}, set()
     for record in sharing.ledger.list_shared_settings():
         content = store.read_record(record, keys, mesh.mesh_id)

@@ -13,7 +13,7 @@ from broker.node import standby_levels
 from broker.settings import loading, shared
 from broker.settings.advertised_addresses import split_host_and_port
 from broker.settings.probe_target import PORT_MAX
-from broker.sharing import apply, observe, store
+from broker.sharing import apply, lent_targets, observe, store
 from broker.sharing.state import SharingState
 from broker.wire import sharing as wire
 from broker.wire.facts import MemberDutiesChanged
@@ -161,5 +161,6 @@ def get_shared_files(
     """Give the notify worker the targets' secrets, which no other worker may read."""
     contents = apply.get_local_copy(sharing).features.values()
     return wire.SharedFiles(
-        {f"{shared.FILE_PREFIX}{key}": file for c in contents for key, file in c.files.items()}
+        {f"{shared.FILE_PREFIX}{key}": file for c in contents for key, file in c.files.items()},
+        lent_targets.get(sharing),
     )

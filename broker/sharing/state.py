@@ -1,6 +1,7 @@
 """State of the sharing subsystem."""
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -12,8 +13,17 @@ from broker.failover.state import FailoverState
 from broker.node.state import NodeState
 from broker.processes.state import ProcessRegistry
 from broker.replication.state import ReplicationState
-from broker.settings.sections import Settings
+from broker.settings.sections import NotifySettings, Settings
 from broker.sharing.store import LocalCopy
+
+
+class Candidate(NamedTuple):
+    """A member that has sent heartbeats from `since` to `until`, and holds the targets `digest`."""
+
+    since: int
+    until: int
+    is_able: bool
+    digest: str
 
 
 class SharingState(Subsystem):
@@ -32,6 +42,9 @@ class SharingState(Subsystem):
         restarted: The programs that were restarted for that change.
         addresses: What the names in the CA's URLs resolve to here.
         resolve_at_ms: When to look them up again.
+        candidates: On the primary, the members that are online, and whether each could report.
+        next_choice_ms: When to choose the reporters again.
+        lent_settings: On a reporter, the digest and the parsed form of its targets.
         use_settings: Callback that gives all subsystems new settings.
     """
 
@@ -55,4 +68,7 @@ class SharingState(Subsystem):
     restarted: set[str] = msgspec.field(default_factory=set)
     addresses: dict[str, frozenset[str]] = msgspec.field(default_factory=dict)
     resolve_at_ms: int = 0
+    candidates: dict[str, Candidate] = msgspec.field(default_factory=dict)
+    next_choice_ms: int = 0
+    lent_settings: tuple[str, NotifySettings] = ("", NotifySettings())
     use_settings: Callable[[Settings], None] = lambda _settings: None

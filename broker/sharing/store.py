@@ -20,6 +20,7 @@ from broker.runtime.secret_file import read_private_file
 from broker.settings import shared
 from broker.wire.base import RedactedRepr
 from broker.wire.facts_settings import SettingsShared, SettingValue
+from broker.wire.reporters import TargetOffer
 
 PURPOSE = "shared settings"
 KEYS_MAX = 4
@@ -43,10 +44,14 @@ class Content(RedactedRepr, msgspec.Struct, frozen=True):
 
 
 class LocalCopy(RedactedRepr, msgspec.Struct, frozen=True):
-    """The encryption keys, newest first, and the content of each shared feature."""
+    """The encryption keys, newest first, and the content of each shared feature.
+
+    A plain member has neither, but a reporter has the targets that were `lent` to it.
+    """
 
     keys: tuple[bytes, ...] = ()
     features: dict[str, Content] = {}
+    lent: TargetOffer | None = None
 
 
 def derive_key(mesh_id: str, wrapping_key: bytes) -> bytes:

@@ -20,7 +20,7 @@ from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.renewal.due_renewals import get_renew_at_lifetime_fraction
 from broker.replication.standbys import describe_standbys
 from broker.roster.member_views import MemberSummaryBuilder, build_local_node_summary
-from broker.sharing import observe
+from broker.sharing import lent_targets, observe
 from broker.status import takeover
 from broker.status.state import StatusState
 from broker.status.unreadable_ledger_status import build_status_without_ledger
@@ -172,6 +172,8 @@ def _build_status_view(
         backup_copies=copy_status.describe(status.backups, caller.now)
         if status.node.is_active_primary
         else None,
+        kept_backup_at=max((c.created_at for c in status.backups.keeper.held), default=None),
+        lent_targets=lent_targets.get_settings(status.sharing).configured_target_names,
         has_older_primary=primary is not None
         and primary.host not in status.node.deployments.held_by,
     )

@@ -41,6 +41,7 @@ class CreateMeshParams(RedactedRepr, Body, frozen=True):
     constrain_root: bool = False
     host_domain: str = ""
     backup_copies: bool = False
+    reporters: bool = False
 
 
 class CreateMeshResult(RedactedRepr, Body, frozen=True):

@@ -37,7 +37,8 @@ class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
 
     `recovery_key` is the X25519 public key to which backups are encrypted. `sealed_root_key` is as
     in `RootKeyShared`. An older standby stores it unread, so it needs no fact level.
-    The same goes for `backup_copies`, which turns copies on until there is a `BackupCopiesSet`.
+    The same goes for `backup_copies`, which turns copies on until there is a `BackupCopiesSet`,
+    and for `reporters`, which lends members the alert targets until there is a `ReportersSet`.
     """
 
     mesh_id: Hex
@@ -53,6 +54,7 @@ class MeshCreated(JournalRecord, frozen=True, tag="mesh.created"):
     recovery_key: Hex = ""
     sealed_root_key: SealedRootKey = b""
     backup_copies: bool = False
+    reporters: bool = False
 
     @property
     def crl_url(self) -> str:

@@ -1,6 +1,6 @@
-"""The journal record of the settings that all key holders share."""
+"""The journal records of the settings that all key holders share."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import Meta, field
 
@@ -14,6 +14,8 @@ SettingValue = (
     | Annotated[str, Meta(max_length=4096)]
     | Annotated[tuple[Text, ...], Meta(max_length=64)]
 )
+ReportersMode = Literal["auto", "off"]
+TargetKinds = Annotated[tuple[Text, ...], Meta(max_length=16)]
 
 
 class SettingsShared(JournalRecord, frozen=True, tag="settings.shared"):
@@ -38,3 +40,20 @@ class BackupCopiesSet(JournalRecord, frozen=True, tag="backup.copies_set"):
     mode: CopiesMode
     member_ids: tuple[Hex, ...]
     choice: Text
+
+
+class ReportersSet(JournalRecord, frozen=True, tag="notify.reporters_set"):
+    """An operator chose whether members get the alert targets, to report the CA's failure."""
+
+    mode: ReportersMode
+
+
+class AlertTargetsLent(JournalRecord, frozen=True, tag="notify.targets_lent"):
+    """A member gets these kinds of alert targets from now on, or none.
+
+    `earlier` are kinds that it says it has held, and whose record was lost.
+    """
+
+    member_id: Hex
+    targets: TargetKinds
+    earlier: TargetKinds = ()

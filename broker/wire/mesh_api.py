@@ -14,6 +14,7 @@ from broker.wire.backup_copies import CopyReport
 from broker.wire.base import Body, RedactedRepr, with_schema_name
 from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, NodeEndpoint
+from broker.wire.reporters import ReporterStatus
 from broker.wire.ssh_trust import SSHHostReport
 from broker.wire.timer import INTERVAL_S_MAX
 
@@ -88,6 +89,7 @@ class HeartbeatBody(Body, frozen=True):
     check_crl: ids.Count | None = None
     sessions: ids.SessionNames = ()
     copies: CopyReport | None = None
+    reporter: ReporterStatus | None = None
 
 
 @with_schema_name("RekeyBody")

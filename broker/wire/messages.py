@@ -38,6 +38,7 @@ from broker.wire import (
     remote_workers,
     renewal,
     replication,
+    reporters,
     revocation_checks,
     revocation_reports,
     rollover,
@@ -62,6 +63,7 @@ _MODULES = (
     end_access,
     forwarding,
     copy_transfer,
+    reporters,
     recovery_kit,
     *(replication, rollover, root_key, roster, key_slots, ssh, tokens, watchdog, work),
 )

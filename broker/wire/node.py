@@ -324,6 +324,10 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     """Like `guests`, but without the services."""
     backup_copies: BackupCopies | None = None
     """Null except on the primary."""
+    kept_backup_at: ids.UnixSeconds | None = None
+    """When the newest copy of the CA's backup that this host keeps was made."""
+    lent_targets: tuple[ids.Text, ...] = ()
+    """The kinds of alert targets that this host holds in order to report the CA's failure."""
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

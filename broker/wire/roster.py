@@ -12,6 +12,7 @@ from broker.wire.deployments import DeploymentExchange
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.policy import Fraction
 from broker.wire.replacement import ReplacementStep
+from broker.wire.reporters import ReporterStatus, TargetOffer
 from broker.wire.ssh_trust import SSHAnchors, SSHHostReport
 from broker.wire.timer import INTERVAL_S_MAX
 
@@ -73,6 +74,13 @@ class MemberCertificateEntry(Body, frozen=True):
     fingerprint: ids.Hex
 
 
+class KnownAlertSecrets(Body, frozen=True):
+    """The kinds of alert targets whose URL and secret a host has held, or possibly held."""
+
+    known: tuple[ids.Text, ...] = ()
+    possible: tuple[ids.Text, ...] = ()
+
+
 class MemberView(Reply, frozen=True, tag="member-view"):
     """One member with its certificates, newest first, and the reusable invite that enrolled it.
 
@@ -88,6 +96,7 @@ class MemberView(Reply, frozen=True, tag="member-view"):
     replacement: tuple[ReplacementStep, ...] = ()
     ca_key: ids.CAKeyCustody = "none"
     predecessor: tuple[ReplacementStep, ...] = ()
+    alert_secrets: KnownAlertSecrets = KnownAlertSecrets()
 
 
 @endpoint(
@@ -140,6 +149,7 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     unproven_ssh_keys: tuple[ids.Text, ...] = ()
     open_invite_id: ids.Hex = ""
     ca_key: ids.CAKeyCustody = "none"
+    alert_secrets: KnownAlertSecrets = KnownAlertSecrets()
 
 
 @endpoint(
@@ -340,6 +350,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
         check_crl: The number of the CRL that its revocation check uses, or None if it runs none.
         sessions: The people with a dashboard session on it.
         copies: Its copies of the backup, or None if it cannot keep any.
+        reporter: The alert targets that it holds, or None from releases that cannot report.
     """
 
     peer: AuthenticatedPeer
@@ -369,6 +380,7 @@ class RecordHeartbeat(Request, frozen=True, tag="record-heartbeat"):
     check_crl: ids.Count | None = None
     sessions: ids.SessionNames = ()
     copies: CopyReport | None = None
+    reporter: ReporterStatus | None = None
 
 
 class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
@@ -381,7 +393,8 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     notifies the same targets about the caller's alerts, and is null from other nodes. `fact_level`
     is the responder's, as in `RecordHeartbeat`. `renew_serial` asks a timer member to renew that
     certificate, in place of a push renewal. `wants_bundle` asks the caller to report its bundle,
-    which may list revocations that the primary has lost.
+    which may list revocations that the primary has lost. If the active primary sends no
+    `target_offer`, the caller deletes the alert targets that it was lent.
     """
 
     valid: bool
@@ -401,6 +414,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     wants_bundle: bool = False
     deployments: DeploymentExchange | None = None
     copy_offer: CopyOffer | None = None
+    target_offer: TargetOffer | None = None
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):
@@ -441,6 +455,7 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
     elsewhere: tuple[NodeEndpoint, ...] = ()
     sessions: ids.SessionNames = ()
     copies: CopyReport | None = None
+    reporter: ReporterStatus | None = None
 
 
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):

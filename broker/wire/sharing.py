@@ -8,6 +8,7 @@ from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request
 from broker.wire.facts_settings import SettingValue
 from broker.wire.ids import Host, Sequence, Text
+from broker.wire.reporters import LentTargets
 
 FEATURES_MAX = 32
 FILE_BYTES_MAX = 32_768
@@ -110,6 +111,7 @@ class GetSharedFiles(Request, frozen=True, tag="get-shared-files"):
 
 
 class SharedFiles(RedactedRepr, Reply, frozen=True, tag="shared-files"):
-    """File contents, by the name that the settings give them."""
+    """File contents, by the name that the settings give them, and a reporter's targets."""
 
     files: dict[str, bytes]
+    lent: LentTargets | None = None

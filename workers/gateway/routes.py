@@ -200,6 +200,7 @@ def _build_heartbeat_request(request: routes.HTTPRequest) -> roster.RecordHeartb
         check_crl=body.check_crl,
         sessions=body.sessions,
         copies=body.copies,
+        reporter=body.reporter,
         deployments=body.deployments,
         fact_level=body.fact_level,
     )

@@ -72,6 +72,7 @@ def build_heartbeat(plan: HeartbeatPlan, now: UnixSeconds, timer_s: int = 0) -> 
         check_crl=plan.check_crl,
         sessions=plan.sessions,
         copies=plan.copies,
+        reporter=plan.reporter,
     )
 
 

@@ -17,12 +17,14 @@ from broker.errors import MeshError
 from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.runtime.paths import Paths
-from broker.settings import shared
+from broker.settings import loading, shared
+from broker.settings.notify_targets import NotifyTarget
 from broker.settings.sections import NotifySettings, OutboundSettings, Settings
 from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
+from broker.wire.reporters import LENT_PREFIX, LentTargets
 from broker.wire.sharing import GetSharedFiles, SharedFiles
 from workers.notify.logic import IDLE, SEND_INTERVAL_MS, NotificationSendError
 from workers.shared.loop import IterationResult, WorkerContext
@@ -44,6 +46,9 @@ class SendAttempt(msgspec.Struct):
     lease: wire.Lease
     item: wire.SendNotification
     target: str
+    settings: NotifyTarget
+    sender: "Sender"
+    timeout_ms: int
     started: bool = False
 
 
@@ -63,6 +68,7 @@ class NotifyLoop:
             for target in settings.notify.targets.values()
             for name in (target.secret_file, target.ca_file)
         )
+        self._targets = settings.notify.targets
         self._senders: dict[str, Sender] = {}
         self._next_send_ms: dict[str, int] = {}
         self._failing: dict[str, str] = {}
@@ -71,13 +77,17 @@ class NotifyLoop:
     def run_iteration(self, ctx: WorkerContext) -> IterationResult:
         """Send notifications until none is due."""
         if not self._notify.configured_target_names:
+            self._fetch_lent_targets(ctx)
+        if not self._targets:
             return IterationResult(state=IDLE)
         from workers.shared.peers.threaded_calls import ThreadedCalls  # noqa: PLC0415 (not needed without targets)
 
         # Closing aborts all remaining sends at once, because shutdown must finish within a second.
         with closing(ThreadedCalls[int, str]()) as calls:
             next_ms = self._send_due_notifications(ctx, calls)
-        errors = "; ".join(f"{name}: {reason}" for name, reason in sorted(self._failing.items()))
+        # A reporter sends too rarely for a later success to clear an old failure.
+        failing = sorted(one for one in self._failing.items() if not one[0].startswith(LENT_PREFIX))
+        errors = "; ".join(f"{name}: {reason}" for name, reason in failing)
         return IterationResult(next_in_ms=min(next_ms, PERIOD_MS), error=errors)
 
     def _send_due_notifications(self, ctx: WorkerContext, calls: "ThreadedCalls[int, str]") -> int:
@@ -101,7 +111,7 @@ class NotifyLoop:
             ctx.wait(max(0, wake_ms - boottime_ms()), calls.wakeup.fileno())
             for lease_id, answer in calls.collect_finished().items():
                 attempt = attempts.pop(lease_id)
-                target = self._notify.targets[attempt.target]
+                target = attempt.settings
                 interval_ms = SEND_INTERVAL_MS.get(target.kind, 0)
                 self._next_send_ms[attempt.target] = boottime_ms() + interval_ms
                 sent = _to_notification_result(attempt.target, answer)
@@ -111,7 +121,7 @@ class NotifyLoop:
 
     def _lease_due_notifications(self, ctx: WorkerContext, attempts: dict[int, SendAttempt]) -> int:
         """Lease all due notifications. Return the delay until the broker has more."""
-        while len(attempts) < len(self._notify.configured_target_names) and not ctx.stopping():
+        while len(attempts) < len(self._targets) and not ctx.stopping():
             answer = ctx.ask(wire.LeaseWork(), wire.LeaseWorkReply)
             if answer.lease is None:
                 return answer.next_in_ms
@@ -130,7 +140,13 @@ class NotifyLoop:
             self._notify, self._paths, {}, self._outbound
         )
         waiting = item.waiting if isinstance(item, wire.SendNotification) else ()
-        configured = [name for name in waiting if name in self._senders]
+        senders, timeout_ms = self._senders, self._notify.timeout.ms
+        if waiting and waiting[0].startswith(LENT_PREFIX):
+            lent, files = self._fetch_lent_targets(ctx)
+            by_kind = _load_senders(lent, self._paths, files, self._outbound)
+            senders = {LENT_PREFIX + kind: sender for kind, sender in by_kind.items()}
+            timeout_ms = lent.timeout.ms
+        configured = [name for name in waiting if name in senders]
         if not isinstance(item, wire.SendNotification) or not configured:
             failure = wire.WorkFailed(
                 "the target is not configured in this process; the settings have changed"
@@ -141,7 +157,16 @@ class NotifyLoop:
         if unreported is not None:
             self._report_send_result_to_broker(ctx, lease, item, configured[0], unreported)
             return None
-        return SendAttempt(lease, item, configured[0])
+        name = configured[0]
+        return SendAttempt(lease, item, name, self._targets[name], senders[name], timeout_ms)
+
+    def _fetch_lent_targets(self, ctx: WorkerContext) -> tuple[NotifySettings, dict[str, bytes]]:
+        """Return a reporter's targets and their files, which change without a restart."""
+        lent = ctx.ask(GetSharedFiles(), SharedFiles).lent or LentTargets()
+        notify = loading.parse_lent_targets(lent.values)
+        named = {LENT_PREFIX + kind: target for kind, target in notify.targets.items()}
+        self._targets = self._notify.targets | named
+        return notify, lent.files
 
     def _start_unless_paused(self, calls: "ThreadedCalls[int, str]", attempt: SendAttempt) -> None:
         from workers.shared.peers.abortable_sockets import OpenSockets  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
@@ -149,8 +174,8 @@ class NotifyLoop:
         if attempt.started or boottime_ms() < self._next_send_ms.get(attempt.target, 0):
             return
         sockets, attempt.started = OpenSockets(), True
-        deliver = partial(self._senders[attempt.target].deliver, attempt.item.notice, sockets)
-        calls.start(attempt.lease.lease_id, sockets, deliver, self._notify.timeout.ms)
+        deliver = partial(attempt.sender.deliver, attempt.item.notice, sockets)
+        calls.start(attempt.lease.lease_id, sockets, deliver, attempt.timeout_ms)
 
     def _log_and_report_send_result(
         self, ctx: WorkerContext, attempt: SendAttempt, sent: wire.NotificationResult

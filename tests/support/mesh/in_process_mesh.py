@@ -402,6 +402,7 @@ class InProcessMesh:
                 check_crl=plan.check_crl,
                 sessions=plan.sessions,
                 copies=None if level else plan.copies,
+                reporter=None if level else plan.reporter,
                 deployments=None
                 if level
                 else omit_unneeded_reports(beat, plan, target.host).deployments,

@@ -56,6 +56,7 @@ from broker.wire.remote_workers import (
     RevokeRemoteWorker,
 )
 from broker.wire.renewal import RenewCallerCertificate, RenewWithLease, ReportInstalledCertificate
+from broker.wire.reporters import SetReporters
 from broker.wire.rollover import AbortRollover, FinishRollover, StartRollover
 from broker.wire.roster import (
     AuthenticatedPeer,
@@ -335,6 +336,7 @@ CASES: dict[type[Request], RetryCase] = {
     RevokeCertificate: _make_console_retry_case(
         lambda _: RevokeCertificate("4" * 32, "lost", OPERATOR)
     ),
+    SetReporters: _make_console_retry_case(lambda _: SetReporters("auto", OPERATOR)),
     SetBackupCopies: _make_console_retry_case(lambda _: SetBackupCopies("auto", (), OPERATOR)),
     TakeBackup: _make_console_retry_case(lambda _: TakeBackup(OPERATOR)),
     StartRollover: _make_console_retry_case(lambda _: StartRollover(PASSPHRASE.encode(), OPERATOR)),

@@ -29,6 +29,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/dashboard/grants/{name}": {},
     "POST /v1/owners": {"access_kind": "device", "name": "nobody", "person": "anna"},
     "POST /v1/backups": {},
+    "POST /v1/reporters": {"mode": "auto"},
     "POST /v1/backups/copies": {"mode": "auto"},
     "PUT /v1/login/config": {
         "issuer": "not a URL",

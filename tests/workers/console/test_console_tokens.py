@@ -72,6 +72,8 @@ KEY_EXPOSING_ROUTES = (
     ("POST", "/v1/ca/renew"),
     ("POST", "/v1/backups"),
     ("POST", "/v1/backups/copies"),
+    ("GET", "/v1/reporters"),
+    ("POST", "/v1/reporters"),
     ("POST", "/v1/ca/rollover"),
     ("POST", "/v1/tokens"),
     ("POST", "/v1/dashboard/open"),

@@ -121,6 +121,8 @@ LOCAL_ONLY_ROUTES = {
     ("POST", "/v1/ca/slots"),
     ("POST", "/v1/backups"),
     ("POST", "/v1/backups/copies"),
+    ("GET", "/v1/reporters"),
+    ("POST", "/v1/reporters"),
     ("POST", "/v1/ca/rollover"),
 }
 """Routes that carry a secret or change who holds one."""

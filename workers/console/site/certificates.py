@@ -7,6 +7,7 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from broker.display import vocabulary
+from broker.display.reporters import describe_known_secrets
 from broker.errors import MalformedMessageError
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
@@ -167,6 +168,7 @@ async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequest
         "certificates": view.certificates,
         "reach": revocation_status,
         "ca_key": view.ca_key,
+        "known_secrets": describe_known_secrets(view.member.host, view.alert_secrets),
         "invite_pattern": view.invite_pattern,
         "deployments": listed.deployments,
         "entered": request.body.names if isinstance(request.body, MemberNamesForm) else (),

@@ -20,6 +20,7 @@ from broker.clock import wall_clock_s
 from broker.display import theft_text, wildcards
 from broker.display.duration import Duration, format_time_left
 from broker.display.formatting import format_count, format_rfc3339, short_id
+from broker.display.reporters import describe_known_secrets
 from broker.errors import MeshError
 from broker.runtime.exit_codes import Exit
 from broker.text import abbreviate_list
@@ -170,6 +171,7 @@ def revoke(
     if ctx.json:
         _report_open_invite(ctx, answer)
         _report_ca_key(ctx, answer)
+        _report_alert_secrets(ctx, answer)
         report: dict[str, Any] = {}
         if not dry_run:
             report = _report_enforcement(ctx, reporter, answer)
@@ -200,6 +202,7 @@ def revoke(
             f"{ctx.format_command('cert revoke FILE')}"
         )
     _report_ca_key(ctx, answer)
+    _report_alert_secrets(ctx, answer)
     return status
 
 
@@ -241,6 +244,11 @@ def _report_ca_key(ctx: CLIContext, answer: RevocationAnswer) -> None:
     if answer.ca_key != "none":
         text = theft_text.describe_custody(answer.host, answer.ca_key)
         ctx.screen.report(ProblemCode.CA_KEY_EXPOSED, text, answer.host)
+
+
+def _report_alert_secrets(ctx: CLIContext, answer: RevocationAnswer) -> None:
+    if text := describe_known_secrets(answer.host, answer.alert_secrets, ctx.format_command):
+        ctx.screen.warn(ProblemCode.NOTIFY_SECRET_KNOWN, text, answer.host)
 
 
 def _note_services(ctx: CLIContext, host: str) -> None:

@@ -2,6 +2,7 @@
 
 import click
 
+from broker.cli.commands.monitoring import notify_reporters
 from broker.cli.commands.monitoring.notify_delivery import send_test_notification
 from broker.cli.commands.monitoring.notify_targets import add, remove
 from broker.cli.context import CLIContext
@@ -13,9 +14,10 @@ from broker.errors import NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.settings.notify_targets import OPTION_KEYS
 from broker.wire.notifications import NotificationsView
+from broker.wire.reporters import LENT_PREFIX
 
 
-@click.group(cls=CommandGroup, commands=(add, remove))
+@click.group(cls=CommandGroup, commands=(add, remove, notify_reporters.reporters))
 def notify() -> None:
     """Set up, list and test alerts."""
 
@@ -30,10 +32,12 @@ def notify() -> None:
 )
 @pass_session
 def list_(ctx: CLIContext, *, limit: int) -> None:
-    """List recent notifications and their delivery status."""
+    """List recent notifications, and who would report the CA's failure."""
     view = ctx.create_api_client().get(f"/v1/notices?limit={limit}", NotificationsView)
+    reporters = notify_reporters.fetch_view(ctx) if view.targets else None
     if ctx.json:
-        ctx.screen.print_json("notify-list", to_json_value(view))
+        extra = {"reporters": reporters and to_json_value(reporters)}
+        ctx.screen.print_json("notify-list", to_json_value(view) | extra)
         return
     now = wall_clock_s()
     ctx.screen.print_table(
@@ -49,6 +53,10 @@ def list_(ctx: CLIContext, *, limit: int) -> None:
             for entry in view.notices
         ],
     )
+    if reporters is not None:
+        notify_reporters.print_view(ctx, reporters)
+    if lent := [name.removeprefix(LENT_PREFIX) for name in view.targets if LENT_PREFIX in name]:
+        ctx.screen.line(f"this host reports a failure of the CA to {', '.join(lent)}")
     if not view.targets:
         ctx.screen.print_note(
             f"no notification targets; see {ctx.format_command('notify add --help')}"

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import click
 import msgspec
 
+from broker.cli.commands.monitoring import notify_reporters
 from broker.cli.commands.monitoring.notify_delivery import DeliveryResult, send_test_notification
 from broker.cli.context import CLIContext
 from broker.cli.node import shared_files, shared_settings
@@ -74,7 +75,8 @@ def add(
     and the exit status is still 0; scripts can check with `certmesh notify test KIND`.
 
     There is one target of each kind. On a key holder, it applies to every key holder, so that
-    alerts continue after a failover. Its URL and secret are encrypted in the journal.
+    alerts continue after a failover. Its URL and secret are encrypted in the journal. Without a
+    standby, up to two members get them too; see `certmesh notify reporters --help`.
     """
     if getattr(ctx.settings.notify, kind) not in ("", url) and not replace:
         raise ConflictError(f"a different {kind} target exists", hint="add --replace to replace it")
@@ -99,13 +101,22 @@ def add(
             ProblemCode.NOTIFY_NO_EVENTS,
             f"notify.on is empty, so only tests are sent; to send alerts: {command}",
         )
+    reporters = notify_reporters.announce_target(
+        ctx, kind, is_running=change.is_running, is_shared=bool(change.holders)
+    )
     is_test_due = change.is_running and (change.changed or has_new_files)
     result = _send_test(ctx, kind) if is_test_due and not no_test else None
     if ctx.json:
         test = result and msgspec.to_builtins(result)
         ctx.screen.print_json_at_end(
             "notify-add",
-            {"target": kind, "changed": change.changed, "test": test, "holders": change.holders},
+            {
+                "target": kind,
+                "changed": change.changed,
+                "test": test,
+                "holders": change.holders,
+                "reporters": reporters,
+            },
         )
     _print_test_result(ctx, target, result)
 

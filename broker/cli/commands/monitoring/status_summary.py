@@ -212,6 +212,12 @@ def _print_survival(ctx: CLIContext, view: StatusView) -> None:
             screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.text)
     if copies := backup_copies.summarize(view):
         screen.print_wrapped("", copies)
+    if view.lent_targets:
+        kinds = ", ".join(view.lent_targets)
+        screen.print_wrapped(
+            "",
+            f"This host holds the mesh's alert targets ({kinds}), to report a failure of the CA.",
+        )
     if until is not None and until > view.now and not view.node.put_out:
         whose = "this host's " if view.node.role == "member" else ""
         when = f"{format_expiry(until, view.now)} ({format_duration(until - view.now)})"

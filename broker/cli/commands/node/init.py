@@ -352,6 +352,7 @@ def _create_mesh(
         outside=external_root.certificates,
         outside_key=external_root.key,
         backup_copies=profile.name in {"just-me", "my-team"},
+        reporters=True,
         **asdict(ca_options),
     )
     return run_broker_subcommand(

@@ -78,12 +78,16 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
     except MeshError as error:
         return DrillCheckResult(name, "skip", f"cannot list the copies: {error.detail}", error.hint)
     copies = view.backup_copies
-    if backup_copies.has_usable(copies):
+    if backup_copies.has_recent(copies, view.now):
         return DrillCheckResult(name, "ok", backup_copies.describe(copies, view.now))
     if any(line.state == "ready" for line in standby_text.list_standbys(view.standbys)):
         return DrillCheckResult(name, "ok", "another key holder has the CA too")
     if file.stat().st_dev != ctx.paths.data.stat().st_dev:
         return DrillCheckResult(name, "ok", "this file is on another file system than the CA")
+    if backup_copies.has_usable(copies):
+        detail = f"every copy is long out of date. {backup_copies.describe(copies, view.now)}"
+        hint = f"start those hosts, or choose others: {ctx.format_command('backup copies HOST')}"
+        return DrillCheckResult(name, "warn", detail, hint)
     detail = "every known backup is on the CA's own disk, and would be lost with it"
     if copies and any(holder.needs_other_kit for holder in copies.holders):
         detail = "the current recovery kit does not open the members' copies"
