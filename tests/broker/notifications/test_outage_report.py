@@ -18,7 +18,6 @@ from broker.wire.reporters import GetReporters, ReportersView, SetReporters
 from broker.wire.roster import KnownAlertSecrets, RevokeMember
 from broker.wire.sharing import FeatureChange, GetSharedFiles, SharedFiles, ShareSettings
 from tests.support.mesh import backup_helpers, rollover_steps
-from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
 from tests.support.mesh.notification_helpers import (
     claim_next_notification_to_send,
@@ -58,8 +57,8 @@ class Site(RolloverMesh):
     def wait(self, seconds: int) -> None:
         """Let time pass in steps that are too short to count as a suspend."""
         for _ in range(seconds // 30):
-            self.clock.advance(29_000)
-            self.run(1_000)
+            self.clock.advance(30_000 - self.step_ms)
+            self.run(self.step_ms)
 
     def share(self, *changes: FeatureChange) -> None:
         send(self.primary().broker, ShareSettings(changes, "ann"))
@@ -84,7 +83,7 @@ class Site(RolloverMesh):
         return [event for sender, event, _ in self.received if sender == host]
 
     def rebuild(self, file: Path) -> None:
-        kit = self["atlas"].broker.creation.recovery_kit
+        kit = self["atlas"].broker.creation.recovery
         node = backup_helpers.restore_node_from_backup(self, file, kit)
         node.report_own_certificate()
         backup_helpers.run_until_restored_node_is_primary(self, node, 300_000)
@@ -309,7 +308,8 @@ def test_standby_ends_the_lending_and_knows_its_history_after_a_failover(site: S
     site.run(6_000)
     assert (site.list_holders(), site.view().obstacle) == (set(), "standby")
     assert site["birch"].broker.subsystems.sharing.local.lent is None
-    stop_primary_and_await_failover(site, "birch")
+    site["atlas"].down = True
+    site.run(60_000, until=lambda: site.is_active_primary(site["birch"]))
     assert site.revoke("cedar") == KnownAlertSecrets(("webhook",))
     assert site.revoke("dune") == KnownAlertSecrets()
 

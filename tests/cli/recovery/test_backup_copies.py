@@ -1,9 +1,12 @@
 """The commands that show, choose and find the members' copies of the backup."""
 
 import shutil
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import astuple, replace
 
+from broker.cli.commands.recovery import backup_diff
 from broker.display import backup_copies, survival
 from broker.runtime.exit_codes import Exit
 from broker.wire.backup_copies import BackupCopies, BackupCopiesView, CopyHolder, HeldCopy
@@ -119,3 +122,20 @@ def test_drill_of_a_named_file_passes_although_no_backup_is_elsewhere(certmesh, 
             assert (done.status, done.body["verdict"]) == (status, verdict)
             assert {one["name"]: one["state"] for one in done.body["steps"]}["elsewhere"] == "warn"
         assert "own disk" in certmesh("drill", "restore", file, "--kit-file", str(kit)).out
+
+
+@pytest.mark.parametrize(
+    ("age_days", "is_current", "result"),
+    [(2, False, "ok"), (200, True, "ok"), (200, False, "warn")],
+)
+def test_drill_warns_if_every_copy_is_long_out_of_date(
+    home, monkeypatch, age_days, is_current, result
+):
+    copy = replace(COPY, created_at=sample_views.NOW - age_days * 86_400)
+    copies = BackupCopies("auto", (CopyHolder("pi", True, is_current, (copy,), is_current),))
+    ctx, atlas = Mock(paths=Mock(data=home)), Mock(host="atlas")
+    ctx.create_api_client().get.return_value = sample_views.status(
+        standbys=(), backup_copies=copies
+    )
+    monkeypatch.setattr(backup_diff, "load_own_membership", lambda _: atlas)
+    assert astuple(backup_diff.check_other_disks(ctx, home, atlas))[1] == result

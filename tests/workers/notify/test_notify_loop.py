@@ -18,6 +18,8 @@ from broker.settings.loading import parse_settings
 from broker.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.ids import Service
+from broker.wire.reporters import LentTargets
+from broker.wire.sharing import GetSharedFiles, SharedFiles
 from broker.wire.work import (
     CompleteWork,
     Lease,
@@ -53,12 +55,14 @@ class NotifyHarness:
         self.paths, self.stop = paths, FakeStopSignal()
         self.leases = [Lease(n, 60_000, item) for n, item in enumerate(items, start=1)]
         self.refusal: MeshError | None = None
+        self.lent: LentTargets | None = None
         self.broker = StubBroker(
             paths,
             {
                 LeaseWork: lambda _: self._handle_work_lease_request(),
                 CompleteWork: lambda _: self._handle_work_completion(),
                 ReleaseLease: lambda _: Ack(),
+                GetSharedFiles: lambda _: SharedFiles({}, self.lent),
             },
         )
 
@@ -324,3 +328,15 @@ def test_burst_is_spaced_out_and_a_refusal_is_reported(paths: Paths) -> None:
         harness.run_iteration(make_settings_with_notify(teams=server.url))
     assert arrivals_ms[1] - arrivals_ms[0] >= 250  # a lower bound, which load cannot break
     assert [sent.taken for sent in harness.get_results_by_lease_id().values()] == [(), ()]
+
+
+@pytest.mark.parametrize("own", [{}, {"webhook": "http://127.0.0.1:1/own"}])
+def test_lent_target_is_used_with_its_own_secret(paths: Paths, own: dict[str, str]) -> None:
+    harness = NotifyHarness(paths, make_notification_job("mesh:webhook"))
+    with PlainHTTPServer() as server:
+        values = {"webhook": server.url, "webhook_secret_file": "shared:key", "newer": True}
+        harness.lent = LentTargets(values, {"shared:key": b"0123456789abcdef" * 2})
+        harness.run_iteration(make_settings_with_notify(**own))
+    assert harness.get_results_by_lease_id()[1].taken == ("mesh:webhook",)
+    (visit,) = server.visits
+    assert "x-certmesh-signature" in {name.lower() for name in visit.headers}
