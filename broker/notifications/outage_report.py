@@ -167,7 +167,7 @@ def _report_if_due(
 
 def _can_judge(notifications: NotificationState, memory: Memory, at: Moment) -> bool:
     node, own = notifications.node, notifications.node.own_certificate
-    if notifications.settings.health.often_off or not (own.present and at.now < own.not_after):
+    if notifications.settings.health.often_off or at.now >= (own.not_after or 0):
         return False
     return any(link.is_connected(address) for address in memory.home if address in node.addresses)
 

@@ -1,7 +1,7 @@
 """Say which alert targets' secrets a host knew, which revoking it does not take away."""
 
 from broker.ledger.rows import MemberRow
-from broker.node import gaps, presence
+from broker.node import presence
 from broker.node.state import NodeState
 from broker.replication import theft_reviews
 from broker.settings.notify_targets import OPTION_KEYS
@@ -20,7 +20,7 @@ def describe(node: NodeState, member: MemberRow) -> KnownAlertSecrets:
 
 def _may_be_unrecorded(node: NodeState, member: MemberRow) -> bool:
     """Return whether the CA may have lost the record, and the host has not told it since."""
-    restored_at = gaps.find_open(node.ledger).restored_at
+    restored_at = node.restored_at()
     if restored_at is None or member.joined_at > restored_at:
         return False
     is_silent = presence.is_silent_since_restore(node, member.member_id, restored_at)

@@ -54,7 +54,7 @@ def answer_heartbeat(
     _recover_history(sharing, batch, member, status)
     if not is_able:
         return None
-    if not _knows_targets(sharing):  # it must not withdraw them just because it is locked
+    if not _can_decide(sharing):  # it must not withdraw them just because it is locked
         return wire.TargetOffer(status.digest) if status.digest else None
     kinds = sharing.ledger.list_reporters().get(member.member_id)
     if not kinds or _find_obstacle(sharing):
@@ -85,7 +85,7 @@ def run_periodic_tasks(
     if not sharing.node.is_active_primary:
         sharing.candidates.clear()
         return
-    if now_ms < sharing.next_choice_ms or not _knows_targets(sharing):
+    if now_ms < sharing.next_choice_ms or not _can_decide(sharing):
         return
     sharing.next_choice_ms = now_ms + CHECK_INTERVAL_MS
     timeout_s = presence.compute_heartbeat_timeout_s(sharing.node)
@@ -102,8 +102,10 @@ def _can_journal(sharing: SharingState) -> bool:
     return not standby_levels.list_below(sharing.node, get_level_for_tag("notify.targets_lent"))
 
 
-def _knows_targets(sharing: SharingState) -> bool:
-    return bool(sharing.synced_inputs) and not sharing.sealed
+def _can_decide(sharing: SharingState) -> bool:
+    """Return whether this node has read the current targets, or would lend none of them."""
+    knows_targets = bool(sharing.synced_inputs) and not sharing.sealed
+    return knows_targets or _find_obstacle(sharing) in {"standby", "off"}
 
 
 def _find_obstacle(sharing: SharingState) -> wire.ReporterObstacle:
@@ -233,11 +235,9 @@ def set_reporters(
 
 def _describe(sharing: SharingState, now: UnixSeconds) -> wire.ReportersView:
     """Include the members that are about to be chosen, so that a command can name them."""
-    is_known = _knows_targets(sharing)
+    lent = _choose(sharing, now) if _can_decide(sharing) else sharing.ledger.list_reporters()
     reporters = []
-    for member_id, kinds in (
-        _choose(sharing, now) if is_known else sharing.ledger.list_reporters()
-    ).items():
+    for member_id, kinds in lent.items():
         member, seen = sharing.ledger.member(member_id), sharing.candidates.get(member_id)
         is_ready = seen is not None and seen.digest == _build_offer(sharing, kinds).digest
         if member is not None:

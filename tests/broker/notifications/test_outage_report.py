@@ -340,7 +340,10 @@ def test_rebuilt_ca_ends_the_alert_and_keeps_its_reporters(site: Site) -> None:
     site.rebuild(file)
     site.run(10_000)
     assert site.list_events("birch") == [DOWN, BACK]
-    assert site.list_holders() == {"birch", "cedar"}
+    assert site.list_holders() == {"birch", "cedar"}  # although the CA cannot load its settings
+    site["atlas"].broker.paths.settings.write_text("")
+    site.run(10_000)
+    assert [reporter.is_ready for reporter in site.view().reporters] == [True, True]
     assert site.revoke("birch").known == ("webhook",)
 
 

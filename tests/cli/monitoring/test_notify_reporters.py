@@ -38,7 +38,8 @@ def test_opting_in_names_the_host_and_revoking_it_names_the_target(real_mesh, ce
     assert ("slack" in audit, "T0K3N" in audit) == (True, False)
 
 
-def test_lone_primary_gives_the_url_for_a_monitor(real_broker, certmesh):
+@pytest.mark.usefixtures("real_broker")
+def test_lone_primary_gives_the_url_for_a_monitor(certmesh):
     certmesh("notify", "reporters", "auto")
     added = certmesh(*ADD, "--json")
     assert (added.status, added.body["reporters"]) == (0, [])
