@@ -29,7 +29,7 @@ from tests.support.ledger.old_schema_versions import (
 
 PRESERVED_TABLES = ("journal", "head", "local", "requests", "presence")
 KILLS = 25
-SCHEMA_DIGEST = "b1adfdb69aee4c32"
+SCHEMA_DIGEST = "99f58e75f6a71ce3"
 """The SHA-256 prefix of the current version's schema statements."""
 
 
@@ -198,7 +198,7 @@ def test_schema_changes_require_a_new_version(home: Path) -> None:
     tables = ledger._connection.execute("SELECT sql FROM sqlite_schema ORDER BY name").fetchall()
     ledger.close()
     digest = hashlib.sha256(repr(tables).encode()).hexdigest()
-    assert (CURRENT_VERSION, digest[:16]) == (13, SCHEMA_DIGEST)
+    assert (CURRENT_VERSION, digest[:16]) == (14, SCHEMA_DIGEST)
 
 
 def _corrupt_journal_row(path: Path) -> None:
