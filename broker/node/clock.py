@@ -12,7 +12,7 @@ from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 LOG_INTERVAL_MS = 600_000
 CLOCK_HINT = (
     "set this machine's clock (chrony, timesyncd); if it is correct and no host is reachable, "
-    "restart the node to confirm it: certmesh restart"
+    "wait, or confirm it now: certmesh restart"
 )
 
 

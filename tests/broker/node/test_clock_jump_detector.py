@@ -75,30 +75,56 @@ def test_clock_jump_is_accepted_when_peers_agree(members: int) -> None:
     )
 
 
-def test_clock_jump_stays_untrusted_however_often_the_detector_updates_its_baseline() -> None:
-    """Only a restart or agreeing peers can confirm the new time (covers guarantee P13)."""
+def _run_steadily(
+    watch: ClockJumpDetector, jump_s: int, seconds: range, peers: PeerClockOffset = NO_PEERS
+) -> ClockSkew | None:
+    """Update the detector at each of these seconds, and return the skew at the last."""
+    for second in seconds:
+        now, now_ms = UnixSeconds(WALL + second + jump_s), Millis(BOOT_MS + second * 1000)
+        watch.update_baseline(now, now_ms, peers)
+    return watch.detect_skew(now, now_ms, peers)
+
+
+@pytest.mark.parametrize(
+    ("jump_s", "wait_s"),
+    [(600, 120), (-600, 120), (3 * DAY_S, 3600), (-3 * DAY_S, 3600), (400 * DAY_S, DAY_S)],
+)
+def test_clock_jump_is_trusted_only_after_steady_time(jump_s: int, wait_s: int) -> None:
+    """A CA without peers must recover by itself (covers guarantee P13)."""
     watch = _make_clock_jump_detector()
-    for second in range(10, 100, 10):
-        watch.update_baseline(
-            UnixSeconds(WALL + second + 400 * DAY_S), Millis(BOOT_MS + second * 1000), NO_PEERS
-        )
-    skew = watch.detect_skew(
-        UnixSeconds(WALL + 100 + 400 * DAY_S), Millis(BOOT_MS + 100_000), NO_PEERS
-    )
+    skew = _run_steadily(watch, jump_s, range(10, wait_s + 1, 10))
+    assert skew is not None
+    assert skew.blocks_issuance == (abs(jump_s) > DAY_S)
+    assert _run_steadily(watch, jump_s, range(wait_s + 10, wait_s + 11)) is None
+
+
+def test_nightly_clock_corrections_do_not_add_up_to_a_refusal() -> None:
+    watch = _make_clock_jump_detector()
+    for night in range(1, 5):
+        skew = _run_steadily(watch, night * 9 * 3600, range(night * 20, night * 20 + 20))
+        assert skew is not None
+        assert not skew.blocks_issuance
+
+
+def test_clock_that_keeps_jumping_is_never_trusted() -> None:
+    watch = _make_clock_jump_detector()
+    for turn in range(1, 10):
+        skew = _run_steadily(watch, 2 * turn * DAY_S, range(turn * 1800, (turn + 1) * 1800, 60))
+        assert skew is not None
+        assert skew.blocks_issuance
+
+
+def test_clock_jump_is_not_trusted_while_a_peer_contradicts_it() -> None:
+    peer = PeerClockOffset(-3 * DAY_S, 1)
+    skew = _run_steadily(_make_clock_jump_detector(), 3 * DAY_S, range(10, DAY_S, 60), peer)
     assert skew is not None
     assert skew.blocks_issuance
 
 
-def test_many_small_clock_steps_add_up_to_skew() -> None:
-    """An attacker who can shift the clock slightly can do so repeatedly (covers guarantee P13)."""
+def test_correction_of_a_jump_that_was_trusted_is_not_another_jump() -> None:
     watch = _make_clock_jump_detector()
-    wall = WALL
-    for second in range(1, 400):
-        wall += 1 + WARN_S
-        watch.update_baseline(UnixSeconds(wall), Millis(BOOT_MS + second * 1000), NO_PEERS)
-    skew = watch.detect_skew(UnixSeconds(wall), Millis(BOOT_MS + 399_000), NO_PEERS)
-    assert skew is not None
-    assert skew.blocks_issuance
+    assert _run_steadily(watch, 3 * DAY_S, range(10, 7200, 60)) is None
+    assert _run_steadily(watch, 0, range(7200, 7201)) is None
 
 
 def test_normal_clock_drift_is_never_reported_as_skew() -> None:

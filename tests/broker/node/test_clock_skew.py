@@ -327,3 +327,16 @@ def test_expired_ca_rejects_csr_with_renewal_hint(make_mesh: MakeMesh) -> None:
     with pytest.raises(CSRRejectedError, match="has expired") as caught:
         _join_with_totp(mesh, "nas")
     assert "certmesh ca renew" in caught.value.hint
+
+
+@pytest.mark.long
+def test_lone_ca_issues_again_an_hour_after_its_clock_was_corrected(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh()
+    mesh.run(2_000)
+    mesh.clock.jump_s = 3 * DAY_S
+    mesh.run(2_000)
+    assert "clock.skewed" in _list_problem_codes(mesh)
+    mesh.clock.advance(3_600_000)
+    mesh.run(10_000)
+    assert "clock.skewed" not in _list_problem_codes(mesh)
+    assert _join_with_totp(mesh, "nas").issued is not None
