@@ -41,7 +41,7 @@ from broker.guests.service_requests import grant_approved_names
 from broker.guests.state import GuestState
 from broker.health import theft, verdict
 from broker.ledger.ledger import Ledger
-from broker.node import addresses
+from broker.node import addresses, former_names
 from broker.node.deployments import load_saved_reports
 from broker.node.logic.presence import PresenceTable
 from broker.node.membership import get_local_node_name, reconcile_with_ledger
@@ -235,6 +235,7 @@ def _load_state_from_previous_run(subsystems: Subsystems) -> None:
     """Load the state saved by the previous run."""
     load_failed_auth_attempt_counts(subsystems.core)
     load_renewal_rate_limit_state(subsystems.renewal)
+    former_names.restore_symlinks(subsystems.core.paths.certificates, subsystems.node.membership)
     chain_repair.restore_damaged_files(subsystems.authority.paths, subsystems.node.membership)
     subsystems.authority.keys.vault = load_ca_key_directory(subsystems.authority.paths.authority)
     reload_saved_bundle(subsystems.authority)

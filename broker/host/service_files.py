@@ -8,6 +8,7 @@ import grp
 import pwd
 from pathlib import Path
 
+from broker.runtime import symlink_copies
 from broker.runtime.files import ensure_private_directory, fsync_directory
 from broker.runtime.paths import Paths
 
@@ -21,8 +22,9 @@ _ID_MAX = 2**32 - 2
 
 def find_directory(paths: Paths, host: str) -> Path:
     """Return the directory of the service certificates, wherever they are at the moment."""
-    link = _get_services_symlink_path(paths, host)
-    return link if link.is_dir() and not link.is_symlink() else paths.certificates / SERVICES_DIR
+    link, directory = _get_services_symlink_path(paths, host), paths.certificates / SERVICES_DIR
+    is_legacy = symlink_copies.is_real_directory(link) and not any(directory.glob("*.json"))
+    return link if is_legacy else directory
 
 
 def migrate_legacy_directory(paths: Paths, host: str) -> bool:
@@ -31,7 +33,8 @@ def migrate_legacy_directory(paths: Paths, host: str) -> bool:
     A symlink to the new directory takes its place. Return whether that exists now.
 
     An interrupted move resumes. With `[users]`, this process may write to the new directory but not
-    to its parent, so the entries are moved one by one.
+    to its parent, so the entries are moved one by one. An entry that is in both places comes from a
+    copy that followed the symlink.
     """
     link, directory = _get_services_symlink_path(paths, host), paths.certificates / SERVICES_DIR
     if link.is_symlink():
@@ -40,7 +43,10 @@ def migrate_legacy_directory(paths: Paths, host: str) -> bool:
         if not directory.is_dir():
             ensure_private_directory(directory)
         for entry in sorted(link.iterdir(), key=Path.is_file):  # configuration files last
-            entry.rename(directory / entry.name)
+            if (moved := directory / entry.name).exists():
+                symlink_copies.set_aside(entry, moved, directory)
+            else:
+                entry.rename(moved)
         fsync_directory(directory)
         link.rmdir()
     if link.parent.is_dir() and any(directory.glob("*.json")):

@@ -1,5 +1,6 @@
 """Renaming members and changing their SANs, on the primary and on the renamed node."""
 
+import shutil
 from pathlib import Path
 
 import msgspec
@@ -8,6 +9,7 @@ from cryptography import x509
 
 from broker.clock import wall_clock_s
 from broker.errors import ConflictError, NameNotAllowedError, NotFoundError
+from broker.pki.authority import der_to_pem
 from broker.pki.signed_statements import sign_host_name_statement
 from broker.roster.lifecycle import symlink_renamed_certificate_directory
 from broker.wire.base import Ack
@@ -483,3 +485,26 @@ def test_rename_keeps_old_and_new_certificate_paths_and_moves_a_clashing_directo
     assert (home / "nas" / "live" / "cert.pem").read_text() == "nas"
     aside = [entry for entry in home.iterdir() if entry.name.startswith("files.aside-")]
     assert [(entry / "live" / "cert.pem").read_text() for entry in aside] == ["files"]
+
+
+@pytest.mark.parametrize("follows", [True, False])
+def test_start_links_the_names_of_a_renamed_host_after_a_copy_without_symlinks(
+    mesh: InProcessMesh, *, follows: bool
+) -> None:
+    cedar, root = mesh["cedar"], mesh["cedar"].broker.paths.certificates
+    for host in ("birch", "cedar"):  # the first stands for an earlier membership
+        request = RenewCallerCertificate(mesh[host].peer, make_csr(host))
+        mesh.clock.advance(61_000)
+        mesh.run(10_000)
+        issued = mesh["atlas"].ask(Service.GATEWAY, request, RenewalAnswer).issued
+        (root / host / "v0001").mkdir(parents=True)
+        (root / host / "v0001" / "cert.pem").write_text(der_to_pem(issued.leaf))
+    rename_member(mesh, "cedar", "oak")
+    mesh.run(3_000, until=lambda: cedar.broker.subsystems.node.host == "oak")
+    (root / "oak").unlink()
+    if follows:
+        shutil.copytree(root / "cedar", root / "oak")
+    cedar.restart()
+    assert (root / "oak" / "v0001").samefile(root / "cedar" / "v0001")
+    assert sorted(path.name for path in root.iterdir()) == ["birch", "cedar", "oak"]
+    assert not (root / "birch").is_symlink()

@@ -1,5 +1,6 @@
 """Tests for detecting and repairing damaged certificate files, such as after a power cut."""
 
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -182,3 +183,47 @@ def test_repair_does_not_reread_an_intact_version(
         "workers.shared.certificates.store.find_damaged_certificate_files", fail_if_called
     )
     assert not deployer.repair_live_certificate([ca.root])
+
+
+def replace_symlinks_with_copies(directory: Path) -> None:
+    copy = shutil.copytree(directory, directory.with_name("copy"))
+    shutil.rmtree(directory)
+    copy.rename(directory)
+
+
+@pytest.mark.parametrize("live", ["v0001", "v0002"])
+def test_repair_restores_symlinks_that_a_copy_has_followed(
+    deployer: CertificateDeployer, ca: SmallCA, live: str
+) -> None:
+    store = deployer.store
+    store.rollback(live)
+    replace_symlinks_with_copies(store.directory)
+    assert deployer.repair_live_certificate([ca.root])
+    assert read_live_version_name(deployer) == live
+    assert (store.directory / "previous").readlink().name == "v0001"
+    assert not list(store.directory.glob("*aside*"))
+    deploy_new_certificate(deployer, ca)
+    assert read_live_version_name(deployer) == "v0003"
+
+
+def test_repair_keeps_what_only_the_copy_of_a_symlink_has(
+    deployer: CertificateDeployer, ca: SmallCA
+) -> None:
+    store = deployer.store
+    replace_symlinks_with_copies(store.directory)
+    before = read_file_contents_by_name(store.directory / "v0002")
+    shutil.rmtree(store.directory / "v0002")
+    (store.directory / "previous" / "notes").write_text("mine")
+    assert deployer.repair_live_certificate([ca.root])
+    assert read_file_contents_by_name(store.live_symlink_path) == before
+    assert [file.read_text() for file in store.directory.glob(".previous.aside-*/notes")] == [
+        "mine"
+    ]
+
+
+def test_installation_replaces_the_copy_of_a_symlink(
+    deployer: CertificateDeployer, ca: SmallCA
+) -> None:
+    replace_symlinks_with_copies(deployer.store.directory)
+    deploy_new_certificate(deployer, ca)
+    assert read_live_version_name(deployer) == "v0003"

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+import shutil
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 
 from broker.cli.node.certificates import read_leaf_summary
 from broker.deploy.service import ServiceCertificateConfig, read_status
+from broker.host import service_files
 from broker.pki.authority import der_to_pem
 from broker.runtime.paths import Paths
 from broker.settings.sections import Settings
@@ -296,6 +298,29 @@ def test_service_certificates_from_an_earlier_release_are_moved_out_of_host_dire
     assert harness.renew_due_and_get_error(new_process=True) == ""
     assert not [files for _, _, files in os.walk(old.parent) if "key.pem" in files]
     assert ((old / "wiki/live/key.pem").read_bytes(), harness.sign_count) == (key, 1)
+
+
+@pytest.mark.parametrize("follows", [True, False])
+def test_service_renews_after_a_copy_without_symlinks(
+    harness: ServiceCertHarness, paths: Paths, home: Path, *, follows: bool
+) -> None:
+    link = paths.certificates / "atlas" / "services"
+    link.parent.mkdir()
+    harness.add()
+    key = (harness.live / "key.pem").read_bytes()
+    copy = shutil.copytree(paths.certificates, home / "copy", symlinks=not follows)
+    for path in [path for path in copy.rglob("*") if path.is_symlink()]:
+        path.unlink(missing_ok=True)
+    shutil.rmtree(paths.certificates)
+    copy.rename(paths.certificates)
+    assert service_files.find_directory(paths, "atlas") == harness.directory
+    assert harness.renew_due_and_get_error(new_process=True) == ""
+    assert ((harness.live / "key.pem").read_bytes(), harness.sign_count) == (key, 1)
+    assert link.is_symlink()
+    assert not list(paths.certificates.rglob("*aside*"))
+    harness.renew_at = 1e-9
+    assert harness.renew_due_and_get_error(new_process=True) == ""
+    assert (link / "wiki/live/key.pem").read_bytes() != key
 
 
 def test_corrupt_file_does_not_block_other_services(harness: ServiceCertHarness) -> None:

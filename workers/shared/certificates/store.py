@@ -16,6 +16,7 @@ one that replaced it.
 """
 
 import contextlib
+import filecmp
 import os
 import re
 import shutil
@@ -30,7 +31,7 @@ from broker.certfiles.key_types import get_key_type
 from broker.certfiles.x509_fields import format_serial, get_sans
 from broker.clock import wall_clock_s
 from broker.errors import CSRRejectedError, NameNotAllowedError, NotFoundError
-from broker.runtime import locks
+from broker.runtime import locks, symlink_copies
 from broker.runtime.files import (
     create_and_fsync_files,
     ensure_private_directory,
@@ -236,9 +237,10 @@ class CertificateStore:
         """
         if self._intact_stats == self._stat_live_version_files():
             return None
-        if not (_read_symlink(self.live_symlink_path) or self.list_version_names()):
+        if not (os.path.lexists(self.live_symlink_path) or self.list_version_names()):
             return None  # no certificate has been installed yet
         with self._lock_directory():
+            was_copied = self._restore_copied_symlinks()
             name = _read_symlink(self.live_symlink_path)
             damage = (
                 self._find_damaged_files_in_version(name, roots)
@@ -247,7 +249,7 @@ class CertificateStore:
             )
             if damage is None:
                 self._intact_stats = self._stat_live_version_files()
-                return None
+                return RepairResult("the live symlink was a copy", name) if was_copied else None
             intact = (
                 name
                 if self._rebuild_damaged_files(name, damage)
@@ -256,6 +258,32 @@ class CertificateStore:
             if intact and intact != name:
                 self._point_live_symlink_at_version(intact, None)
             return RepairResult(damage.detail, intact)
+
+    def _restore_copied_symlinks(self) -> bool:
+        """Replace the directories that a copy has made of symlinks. Return whether `live` was one.
+
+        A directory with a certificate that no version has becomes the newest version.
+        """
+        was_copied = symlink_copies.is_real_directory(self.live_symlink_path)
+        for link in (self.directory / "previous", self.live_symlink_path):
+            if not symlink_copies.is_real_directory(link):
+                continue
+            if not (version := self._find_original_version(link)):
+                version = self._get_next_version_name()
+                link.rename(self.directory / version)
+            self._swap_symlink(link, version)
+            fsync_directory(self.directory)
+        return was_copied
+
+    def _find_original_version(self, copy: Path) -> str:
+        """Return the version that has the same certificate as the directory `copy`, or ""."""
+        for name in reversed(self.list_version_names()):
+            with contextlib.suppress(OSError):
+                if filecmp.cmp(
+                    copy / "cert.pem", self.directory / name / "cert.pem", shallow=False
+                ):
+                    return name
+        return ""
 
     def describe_newest_version_damage(self) -> str:
         """Describe any damage to the newest version, or return "" if it is intact."""
@@ -405,6 +433,9 @@ class CertificateStore:
 
     def _swap_symlink(self, link: Path, version: str) -> None:
         staged = self.directory / f".{link.name}"
+        for copy in filter(symlink_copies.is_real_directory, (staged, link)):
+            original = self.directory / (self._find_original_version(copy) or version)
+            symlink_copies.set_aside(copy, original, self.directory)
         staged.unlink(missing_ok=True)
         self._step(f"{link.name} staged")
         staged.symlink_to(version)
