@@ -37,3 +37,17 @@ def test_chmod_error_on_a_group_writable_volume_suggests_using_a_subdirectory(
 
 def test_explain_file_error_returns_none_for_an_unrecognized_errno():
     assert file_errors.to_user_error(OSError(errno.EBADF, "bad descriptor")) is None
+
+
+def test_permission_error_in_the_sandbox_blames_no_uid_and_covers_the_whole_home(
+    tmp_path, monkeypatch
+):
+    owner, other = os.geteuid(), os.geteuid() + 1
+    (tmp_path / "uid_map").write_text(f"{other} {other} 1\n")
+    monkeypatch.setattr(file_errors, "UID_MAP", tmp_path / "uid_map", raising=False)
+    monkeypatch.setattr(os, "geteuid", lambda: other)
+    monkeypatch.setattr(os, "access", lambda *_: False)
+    denied = PermissionError(errno.EACCES, "denied", tmp_path / "certmesh.toml")
+    error = file_errors.to_user_error(denied)
+    assert f"chown -R {other} {tmp_path}/;" in error.hint
+    assert f"uid {owner}" not in error.detail + error.hint

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pwd
+import shlex
 import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -11,6 +12,7 @@ import msgspec
 
 from broker.cli.doctor import finding
 from broker.cli.doctor.context import DoctorContext
+from broker.cli.service import account, control
 from broker.errors import SettingsError
 from broker.runtime.files import is_group_shared_directory
 from broker.runtime.paths import Paths
@@ -49,7 +51,8 @@ def check_file_permissions(node: DoctorContext) -> Iterator[finding.Finding]:
     except SettingsError as error:
         yield finding.Finding(NAME, "fail", error.detail, error.hint)
         return
-    owner = paths.home.stat().st_uid
+    locked_out = account.find_if_locked_out(control.find_installed_systemd_unit(paths.home))
+    owner = locked_out.pw_uid if locked_out else paths.home.stat().st_uid
     missing = [directory for directory in (paths.run, paths.log) if not directory.is_dir()]
     has_separate_users = node.settings.users.uses_separate_accounts
     files, fix_command = (
@@ -92,10 +95,8 @@ def evaluate_file_permissions(
     if wrong_owner and owner is not None:
         ownership = f"{_lookup_user_name(wrong_owner[0].uid)}, not {_lookup_user_name(owner)}"
         detail = f"{abbreviate_list(file.path for file in wrong_owner)} belongs to {ownership}"
-        parent = os.path.commonpath([file.path for file in wrong_owner])
-        yield finding.Finding(
-            NAME, "fail", detail, f"sudo chown -Rh {_lookup_user_name(owner)} {parent}"
-        )
+        tops = shlex.join(map(str, _find_tops(wrong_owner, files)))
+        yield finding.Finding(NAME, "fail", detail, f"sudo chown -Rh {_format_owner(owner)} {tops}")
     if not (missing or exposed or wrong_owner):
         ownership = (
             "owned by the users in [users]"
@@ -120,6 +121,20 @@ def restrict_exposed_secrets(paths: Paths, settings: Settings) -> list[Path]:
     for file in own:
         file.path.chmod(file.mode_without_public_access)
     return [file.path for file in own]
+
+
+def _find_tops(wanted: Sequence[FileOwnerAndMode], files: Sequence[FileOwnerAndMode]) -> list[Path]:
+    """Return few paths that contain `wanted`, and nothing but the node's `files`."""
+    paths = {Path(os.path.realpath(file.path)) for file in wanted}
+    common = Path(os.path.commonpath(paths))
+    if any(os.path.realpath(file.path) == str(common) for file in files):
+        return [common]
+    return sorted(path for path in paths if paths.isdisjoint(path.parents))
+
+
+def _format_owner(uid: int) -> str:
+    """Return an owner as `chown` accepts it."""
+    return _lookup_user_name(uid).removeprefix("uid ")
 
 
 def _lookup_user_name(uid: int) -> str:
@@ -147,7 +162,9 @@ def _scan_directory(top: Path, paths: Paths, skip: set[Path]) -> Iterator[FileOw
     """Yield a directory and everything in it, except symlinks and the `skip` directories."""
     if not top.is_dir():
         return
-    yield _read_file_owner_and_mode(top, paths, is_secret=top in (paths.data, paths.run))
+    # The operator may have moved the directory to another disk and left a symlink.
+    target = top.resolve() if top.is_symlink() else top
+    yield _read_file_owner_and_mode(target, paths, is_secret=top in (paths.data, paths.run))
     remaining, skip = FILES_MAX, {*skip, top / "lost+found"}
     for parent, directories, files in os.walk(top):
         directories[:] = [name for name in directories if Path(parent, name) not in skip]

@@ -7,6 +7,7 @@ from pathlib import Path
 from broker.cli.context import HOME_VARIABLE, SYSTEM_HOME, CLIContext
 from broker.cli.node.privileges import ROOT, get_directory_owner, run_as_root_if_started_as_root
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
+from broker.cli.service import account
 from broker.cli.service.install import build_install_steps
 from broker.cli.service.undoable_steps import apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
@@ -110,14 +111,14 @@ def raise_if_unit_failed(unit: SystemdUnit) -> None:
 
 
 def advise_on_failed_start(unit: SystemdUnit) -> str:
-    """Return the remedy if the unit's last start failed as it does without user namespaces."""
+    """Return the remedy if the unit's last start failed for its user or for user namespaces."""
     with suppress(MeshError):
         if unit.system and get_systemd_unit_state(unit).get("ExecMainStatus") == EXIT_USER:
             return (
                 "systemd could not set up the unit's user; if this host disables user namespaces, "
                 f"add PrivateUsers=no under [Service] with: systemctl edit {unit.name}"
             )
-    return ""
+    return account.advise_on_owner(unit)
 
 
 def stop_with_systemd(ctx: CLIContext) -> bool:

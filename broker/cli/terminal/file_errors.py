@@ -6,6 +6,9 @@ from pathlib import Path
 from shlex import quote
 
 from broker.errors import StorageError
+from broker.runtime.paths import Paths
+
+UID_MAP = Path("/proc/self/uid_map")
 
 
 def to_user_error(error: OSError) -> StorageError | None:
@@ -36,13 +39,37 @@ def _explain_permission_error(path: Path) -> StorageError | None:
             f"the permissions of {existing} deny access to its owner",
             hint=f"chmod u+rwX {quote(str(existing))}",
         )
+    home = _find_node_home(path)
+    chown = f"chown -R {uid} {quote(f'{home}/')}" if home else f"chown {uid} {quote(str(existing))}"
+    is_hidden = _is_unmapped(owner)
+    name = "another user" if is_hidden else f"uid {owner}"
+    user = "its owner" if is_hidden else name
     remedy = (
-        f"if that path is meant for this node, run as root: chown {uid} {quote(str(existing))}; "
-        f"otherwise run certmesh as uid {owner}"
+        f"if that path is meant for this node, run as root: {chown}; "
+        f"otherwise run certmesh as {user}"
     )
     if existing.is_dir() and os.access(existing, os.W_OK):  # a volume shared through its group
         remedy = f"use a new directory inside it: --home {quote(str(existing / 'node'))}"
     return StorageError(
-        f"permission denied: {existing} belongs to uid {owner}, and certmesh runs as uid {uid}",
+        f"permission denied: {existing} belongs to {name}, and certmesh runs as uid {uid}",
         hint=remedy,
     )
+
+
+def _find_node_home(path: Path) -> Path | None:
+    """Return the node's directory that `path` is in. Any other must not be changed recursively."""
+    for directory in path.parents:
+        settings = Paths(home=directory, data=directory, run=directory).settings
+        # A private directory hides its settings file, which is the first that a command reads.
+        if os.path.exists(directory if path == settings else settings):  # noqa: PTH110 (see above)
+            return directory
+    return None
+
+
+def _is_unmapped(uid: int) -> bool:
+    """Return whether `uid` stands in for an owner that a user namespace hides, as in the unit."""
+    try:
+        ranges = [map(int, line.split()) for line in UID_MAP.read_text("ascii").splitlines()]
+    except OSError:
+        return False
+    return not any(first <= uid < first + count for first, _, count in ranges)

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import pwd
 import re
 import socket
 import sqlite3
@@ -13,6 +14,8 @@ import msgspec
 import pytest
 
 from broker.cli.doctor.finding import Finding
+from broker.cli.service import control
+from broker.cli.service.unit import SystemdUnit
 from broker.clock import wall_clock_s
 from broker.pki.crl import sign_crl
 from broker.runtime.exit_codes import Exit
@@ -353,3 +356,32 @@ def test_doctor_does_not_suggest_restore_for_unreachable_database(
 
 def test_doctor_without_node_exits_6(tmp_path: Path, certmesh: Certmesh) -> None:
     assert certmesh("doctor", "--home", str(tmp_path)).status == Exit.NO_MESH
+
+
+def test_doctor_judges_a_symlinked_directory_by_its_target(
+    stopped_node_paths: Paths, certmesh: Certmesh
+) -> None:
+    run = stopped_node_paths.run
+    target = run.rename(run.with_name("moved"))
+    run.symlink_to(target)
+    assert run_doctor_and_get_findings(certmesh)["files"]["state"] == "ok"
+    target.chmod(0o755)
+    assert run_doctor_and_get_findings(certmesh)["files"]["state"] == "fail"
+    certmesh("doctor", "--fix", "--json", *SKIP_HOST_CHECKS)
+    assert run_doctor_and_get_findings(certmesh)["files"]["state"] == "ok"
+
+
+def test_files_of_another_user_than_the_units_are_named_by_doctor_and_a_failed_start(
+    stopped_node_paths: Paths, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    home, owner = stopped_node_paths.home, pwd.getpwuid(os.geteuid()).pw_name
+    unit = SystemdUnit(home, Path("/usr/bin/certmesh"), system=True)
+    monkeypatch.setattr(control, "find_installed_systemd_unit", lambda _: unit)
+    monkeypatch.setattr(control, "run_system_command", lambda _: "")
+    monkeypatch.setattr("broker.cli.service.account.run_system_command", lambda _: "daemon\n")
+    finding = run_doctor_and_get_findings(certmesh)["files"]
+    assert (finding["state"], finding["hint"]) == ("fail", f"sudo chown -Rh daemon {home}")
+    assert f"belongs to {owner}, not daemon" in finding["detail"]
+    hint = control.advise_on_failed_start(unit)
+    assert f"belongs to {owner}," in hint
+    assert hint.endswith(f"chown -R daemon: {home}")
