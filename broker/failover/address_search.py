@@ -3,7 +3,7 @@
 A search starts when this node's own calls fail, even if it still hears from the key holder. Each
 candidate gets a call of its own, so a slow resolver or a false announcement cannot keep a known
 address from being tried. No candidate is trusted: TLS proves who answers, and this node then adopts
-the addresses that the primary reports.
+the addresses that the primary reports, and keeps the one that answered.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -15,10 +15,15 @@ from broker.failover.state import FailoverState
 from broker.node import peer_auth
 from broker.policy.names import make_tls_server_name
 from broker.policy.rules import ADDRESSES_MAX
-from broker.settings.advertised_addresses import is_routable, split_host_and_port
+from broker.settings.advertised_addresses import (
+    filter_ip_literals,
+    is_routable,
+    split_host_and_port,
+)
 from broker.units import Millis
 from broker.wire import mdns_name
 from broker.wire.failover_probes import DiscoveredMDNSService
+from broker.wire.hostname import is_ip_address
 from broker.wire.node import NodeEndpoint
 
 CANDIDATES_MAX = 16
@@ -36,6 +41,23 @@ def list_known_endpoints(failover: FailoverState) -> tuple[NodeEndpoint, ...]:
         addresses = tuple(dict.fromkeys((*primary.addresses, *listed.addresses)))
         holders[primary.host] = replace(listed, addresses=addresses[:ADDRESSES_MAX])
     return tuple(holders.values())
+
+
+def keep_working_address(reported: NodeEndpoint, address: str) -> NodeEndpoint:
+    """Put the address at which the primary has answered first, if it does not advertise it.
+
+    It advertises only a few, and this node may have no route to any of those.
+    """
+    if address in reported.addresses or not is_ip_address(address):
+        return reported
+    return replace(reported, addresses=(address, *reported.addresses)[:ADDRESSES_MAX])
+
+
+def keep_known_address(listed: NodeEndpoint, known: NodeEndpoint | None) -> NodeEndpoint:
+    """Keep the first address of the same primary until a heartbeat shows which one works."""
+    if known is None or known.host != listed.host or not known.addresses:
+        return listed
+    return keep_working_address(listed, known.addresses[0])
 
 
 def list_candidates(
@@ -133,12 +155,16 @@ def _is_primary_silent(failover: FailoverState, now_ms: Millis) -> bool:
 
 
 def _list_leads(failover: FailoverState, holder: NodeEndpoint) -> list[str]:
-    """Return the recorded leads, and `discovery.peers`, which may belong to any key holder."""
+    """Return `discovery.peers`, which may be any key holder's, and where this one has been."""
     peers = map(split_host_and_port, failover.settings.discovery.peers)
     addresses = [host for host, port in peers if port == holder.mesh_port]
     for (host, _), lead in failover.address_leads.items():
         if host == holder.host:
             addresses += lead
+    node = failover.node
+    for known in (node.mesh_view.primary, node.membership.primary if node.membership else None):
+        if known is not None and known.host == holder.host:
+            addresses += filter(is_routable, filter_ip_literals(known.addresses))
     return addresses
 
 

@@ -7,7 +7,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.inputs import PeerObservation
 from broker.errors import BundleRejectedError, BusyError, NoMeshError
-from broker.failover import fencing, member_queries
+from broker.failover import address_search, fencing, member_queries
 from broker.failover.logic import POLL_RETRY_MS
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_bundle_reader, get_primary_endpoint, reject_revoked_peer
@@ -127,8 +127,8 @@ def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundl
     if node.mesh_view.newest_bundle is body:
         node.mesh_view.unstored_bundle = None
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
-    if newer_term:
-        node.mesh_view.primary = bundle.find_primary_endpoint(body) or node.mesh_view.primary
+    if newer_term and (listed := bundle.find_primary_endpoint(body)):
+        node.mesh_view.primary = address_search.keep_known_address(listed, node.mesh_view.primary)
 
 
 @handler(by=Service.GATEWAY)

@@ -424,7 +424,7 @@ def handle_heartbeat_reply(
     )
     journal_head_witness.save_newest_seen_journal_head(roster.audit, batch, caller.now_ms)
     _record_clock_offset(roster, caller, request)
-    _update_primary_endpoint(roster, batch, request.host, answer)
+    _update_primary_endpoint(roster, batch, request.host, answer, request.address)
     view.rejected_by.pop(request.host, None)
     if not request.elsewhere:  # renewals and replication use only the known addresses
         silent_key_holders.record_answer(node, request.host, caller.now_ms)
@@ -499,7 +499,7 @@ def _record_clock_offset(
 
 
 def _update_primary_endpoint(
-    roster: RosterState, batch: Batch, sender: str, answer: HeartbeatAnswer
+    roster: RosterState, batch: Batch, sender: str, answer: HeartbeatAnswer, address: str
 ) -> None:
     """Store the endpoint of the verified primary. TLS will check its name at those addresses."""
     node = roster.node
@@ -518,6 +518,8 @@ def _update_primary_endpoint(
         return
     name = make_tls_server_name(expected, peer_auth.get_mesh_domain(membership))
     endpoint = msgspec.structs.replace(endpoint, server_name=name)
+    if sender == expected:
+        endpoint = address_search.keep_working_address(endpoint, address)
     if view.primary != endpoint:
         batch.set_node_local_value(
             LOCAL_PRIMARY, encode_untagged_struct(KnownPrimary(node.term, endpoint))

@@ -461,12 +461,14 @@ class HeartbeatPlan(Reply, frozen=True, tag="heartbeat-plan"):
 class ReportHeartbeatReply(Request, frozen=True, tag="note-heartbeat"):
     """Report a heartbeat reply received from `host` over mutual TLS.
 
-    `elsewhere` is true if it came from an endpoint in `HeartbeatPlan.elsewhere`.
+    `elsewhere` is true if it came from an endpoint in `HeartbeatPlan.elsewhere`. `address` is the
+    one that answered.
     """
 
     host: ids.Host
     answer: HeartbeatAnswer
     elsewhere: bool = False
+    address: ids.Text = ""
 
 
 class ReportMembershipRejected(Request, frozen=True, tag="note-put-out"):

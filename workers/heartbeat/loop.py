@@ -144,20 +144,25 @@ class HeartbeatLoop:
         """Send the heartbeat to all targets and handle each response as it arrives."""
         replies = HeartbeatResponses()
         handled: set[NodeEndpoint] = set()
+        reached: dict[NodeEndpoint, str] = {}
 
         def on_response(target: NodeEndpoint, answer: roster.HeartbeatAnswer | Exception) -> None:
             handled.add(target)
+            address = reached.get(target, "")
             if target in targets:
-                self._handle_response(ctx, replies, target.host, answer)
+                self._handle_response(ctx, replies, target.host, answer, address)
                 if isinstance(answer, roster.HeartbeatAnswer) and answer.copy_offer is not None:
                     self._report_copy_offer(ctx, target, answer.copy_offer)
             else:
-                _report_response_to_broker(ctx, target.host, answer, elsewhere=True)
+                _report_response_to_broker(ctx, target.host, answer, address, elsewhere=True)
 
         beat = logic.build_heartbeat(plan, self._wall(), self._timer_s)
         calls = {
             target: partial(
-                _post_heartbeat, target, logic.omit_unneeded_reports(beat, plan, target.host)
+                _post_heartbeat,
+                target,
+                logic.omit_unneeded_reports(beat, plan, target.host),
+                reached,
             )
             for target in (*targets, *plan.elsewhere)
         }
@@ -180,9 +185,10 @@ class HeartbeatLoop:
         replies: "HeartbeatResponses",
         host: str,
         answer: roster.HeartbeatAnswer | Exception,
+        address: str,
     ) -> None:
         """Report one response or error to the broker, and log it."""
-        error = _report_response_to_broker(ctx, host, answer)
+        error = _report_response_to_broker(ctx, host, answer, address)
         if isinstance(answer, roster.HeartbeatAnswer):
             replies.answers.append(answer)
         replies.errors_by_host[host] = error
@@ -232,15 +238,22 @@ def compute_request_timeout_ms(interval_ms: int) -> int:
 
 
 def _post_heartbeat(
-    target: NodeEndpoint, beat: HeartbeatBody, session: PeerSessionProtocol
+    target: NodeEndpoint,
+    beat: HeartbeatBody,
+    reached: dict[NodeEndpoint, str],
+    session: PeerSessionProtocol,
 ) -> roster.HeartbeatAnswer:
-    return session.call(target, "POST", "/v1/heartbeat", beat, roster.HeartbeatAnswer)
+    """Send a heartbeat, and note in `reached` which address answered."""
+    answer = session.call(target, "POST", "/v1/heartbeat", beat, roster.HeartbeatAnswer)
+    reached[target] = session.get_last_address(target)
+    return answer
 
 
 def _report_response_to_broker(
     ctx: WorkerContext,
     host: str,
     answer: roster.HeartbeatAnswer | Exception,
+    address: str,
     *,
     elsewhere: bool = False,
 ) -> str:
@@ -256,7 +269,7 @@ def _report_response_to_broker(
     if isinstance(answer, Exception):
         return f"{type(answer).__name__}: {answer}"
     try:
-        ctx.ask(roster.ReportHeartbeatReply(host, answer, elsewhere), Ack)
+        ctx.ask(roster.ReportHeartbeatReply(host, answer, elsewhere, address), Ack)
     except (NotAMemberError, StorageError) as error:  # the other replies still count
         return error.detail
     return ""

@@ -137,3 +137,31 @@ def test_trust_page_does_not_link_to_a_former_address(
     trust = get_ca_certificates_and_crls(lan, "atlas")
     page = content.TrustPageContent(content.TrustPageInputs(trust, "home", (), chain, "", ":7642"))
     assert b"https://ca2.home.arpa:7642/" in page.get_page("", "10.9.0.1:7647").body
+
+
+@pytest.mark.parametrize("host", ["birch", "cedar"])
+def test_host_keeps_the_working_address_that_the_primary_no_longer_advertises(
+    lan: AddressedMesh, host: str
+) -> None:
+    tunnel, near = "10.8.0.1", lan.get_address("atlas")
+    lan.configure("atlas", "node", addresses=(near, tunnel))
+    lan.run(25_000)
+    lan.routes[host, "atlas"] = tunnel
+    lan.configure("atlas", "node", addresses=(near, "192.168.1.10"))
+    lan.run(25_000)
+    assert lan.get_primary_addresses(host) == (tunnel, near, "192.168.1.10")
+    lan[host].restart()
+    assert tunnel in lan.get_primary_addresses(host)
+    lan.routes.clear()
+    lan.run(5_000)
+    assert lan.get_primary_addresses(host) == (near, "192.168.1.10")
+
+
+def test_host_finds_the_primary_again_at_the_address_through_which_it_joined(
+    lan: AddressedMesh,
+) -> None:
+    (first,) = lan["cedar"].broker.subsystems.node.membership.primary.addresses
+    lan.move("atlas", "10.9.0.1")
+    lan.run(HEAL_MS, until=lan.has_converged)
+    lan.routes["cedar", "atlas"] = first
+    lan.run(HEAL_MS, until=lambda: first in lan.get_primary_addresses("cedar"))

@@ -1,7 +1,7 @@
 """An in-process mesh in which a call arrives only if it is sent to the peer's current address."""
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import asdict, replace
@@ -26,6 +26,8 @@ class AddressedMesh(InProcessMesh):
     has_dns: bool = False
     has_mdns: bool = False
     hints: tuple[probes.DiscoveredMDNSService, ...] = ()
+    routes: dict[tuple[str, str], str] = field(default_factory=dict)
+    """The only address at which one host reaches another, as through a tunnel."""
 
     def configure(self, host: str, section: str, **values: Any) -> None:
         """Change the settings of a running node."""
@@ -91,8 +93,17 @@ class AddressedMesh(InProcessMesh):
         for target in (*plan.targets, *plan.elsewhere):
             with suppress(MeshError):
                 answer = self._send_request_to_peer(node, target, beat, roster.HeartbeatAnswer)
-                report = roster.ReportHeartbeatReply(target.host, answer, target in plan.elsewhere)
+                address = self._find_working_address(node, target)
+                report = roster.ReportHeartbeatReply(
+                    target.host, answer, target in plan.elsewhere, address
+                )
                 node.ask(Service.HEARTBEAT, report, Ack)
+
+    def _find_working_address(self, node: InProcessNode, target: NodeEndpoint) -> str:
+        working = {self.routes.get((node.host, target.host)) or self.get_address(target.host)}
+        if self.has_dns:
+            working.add(target.server_name)
+        return next((address for address in target.addresses if address in working), "")
 
     def _get_peer(self, node: InProcessNode) -> roster.AuthenticatedPeer:
         return replace(node.peer, address=node.broker.settings.node.addresses[0])
@@ -100,8 +111,7 @@ class AddressedMesh(InProcessMesh):
     def _send_request_to_peer(
         self, node: InProcessNode, target: NodeEndpoint, request: Request, kind: type[R]
     ) -> R:
-        resolves = self.has_dns and target.server_name in target.addresses
-        if not resolves and self.get_address(target.host) not in target.addresses:
+        if not self._find_working_address(node, target):
             raise PeerUnreachableError("no route")
         return super()._send_request_to_peer(node, target, request, kind)
 

@@ -147,6 +147,7 @@ def test_heartbeat_carries_served_certificate_serial_and_its_reply_reaches_the_b
     assert request.peer is not None
     (note,) = stub_broker.received_requests(ReportHeartbeatReply)
     assert (note.host, note.answer.bundle_sequence) == ("node-a", 8)
+    assert note.address == "127.0.0.1"
     assert outcome.error == ""
     assert outcome.next_in_ms is not None
     assert 9_000 - (boottime_ms() - began_ms) <= outcome.next_in_ms <= 9_000

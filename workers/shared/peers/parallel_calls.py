@@ -42,6 +42,10 @@ class PeerSessionProtocol(AbortableSession, Protocol):
         """Send a request to `endpoint` and return the decoded response."""
         ...
 
+    def get_last_address(self, endpoint: NodeEndpoint) -> str:
+        """Return the address at which `endpoint` last responded, or ""."""
+        ...
+
     def fetch(
         self,
         endpoint: NodeEndpoint,

@@ -29,6 +29,7 @@ from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprin
 from broker.errors import MalformedMessageError, PinMismatchError
 from broker.host.remote_clock import NO_CHECK_TIME
 from broker.runtime.paths import Paths
+from broker.settings.advertised_addresses import split_host_and_port
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.shared.certificates.crl_lookup import (
@@ -284,6 +285,11 @@ class PeerSession:
             method, content, wait_s, uses_client_certificate=True, bytes_max=bytes_max
         )
         return self._send_to_endpoint(endpoint, path, port, request)
+
+    def get_last_address(self, endpoint: NodeEndpoint) -> str:
+        """Return the address at which `endpoint` last responded, or ""."""
+        session = self._sessions.get(endpoint.server_name)
+        return split_host_and_port(session.last_address)[0] if session is not None else ""
 
     def abort(self) -> None:
         """Abort another thread's call and all later ones. The session must then be closed."""
