@@ -25,7 +25,6 @@ from broker.sharing import apply, store
 from broker.sharing.state import Candidate, SharingState
 from broker.units import Millis, UnixSeconds
 from broker.wire import reporters as wire
-from broker.wire.fact_levels import get_level_for_tag
 from broker.wire.facts import AlertTargetsLent, ReportersSet
 from broker.wire.ids import Service
 from broker.wire.roster import RecordHeartbeat
@@ -99,7 +98,7 @@ def run_periodic_tasks(
 
 
 def _can_journal(sharing: SharingState) -> bool:
-    return not standby_levels.list_below(sharing.node, get_level_for_tag("notify.targets_lent"))
+    return not standby_levels.list_below(sharing.node, AlertTargetsLent)
 
 
 def _can_decide(sharing: SharingState) -> bool:
@@ -227,8 +226,7 @@ def set_reporters(
     """
     sharing.node.require_active_primary_role()
     if request.mode != sharing.ledger.get_reporters_mode():
-        level = get_level_for_tag("notify.reporters_set")
-        standby_levels.require_support(sharing.node, "the setting for reporters", level)
+        standby_levels.require_support(sharing.node, "the setting for reporters", ReportersSet)
         batch.append(ReportersSet(request.mode), request.operator)
     return _describe(sharing, caller.now)
 
