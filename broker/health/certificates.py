@@ -224,8 +224,11 @@ def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     if own is None:
         return
     expiry, failed = _alert_expiry(own, now), _alert_failure(health, own, failure)
+    # After a suspend, or in a timer member's run, the first attempt to renew is still to come.
+    delay_ms = 0 if failure else health.settings.health.grace.ms
+    awaited = tuple(notice._replace(delay_ms=delay_ms) for notice in expiry)
     notices: dict[str, tuple[Notice, ...]] = {
-        Code.CERTIFICATE_EXPIRED: expiry,
+        Code.CERTIFICATE_EXPIRED: awaited,
         Code.CERTIFICATE_NOT_DEPLOYED: (_alert_deployment(health, own), *failed, *expiry),
         Code.CERTIFICATE_NOT_YET_VALID: failed,
         Code.CERTIFICATE_RENEWAL_FAILING: failed,

@@ -1,4 +1,4 @@
-"""When a service's problem may send a new alert.
+"""When a problem of a service's or a host's certificate may send a new alert.
 
 The alert is held for as long as a recent event explains the problem, so that it may end by itself.
 The problem is listed meanwhile, and an alert that is already open stays open.
@@ -13,12 +13,15 @@ from broker.health.state import HealthState
 from broker.node import presence
 from broker.node.deployments import find_objections
 from broker.node.state import NodeState
+from broker.policy import expired_grace
+from broker.renewal import due_renewals, local_retry
 from broker.units import UnixSeconds
 from broker.wire.deployments import DeploymentReport, judge_report
 
 RETRY_S = 50
 """A primary refuses renewals while it starts or takes over, so the first retry gets its chance."""
 _RENEWAL_EVENTS = frozenset({"renewal.failed", "member.expired", "guest.expiring"})
+_HOST_RENEWAL_EVENTS = frozenset({"renewal.failed", "member.expired", "member.expiring"})
 
 
 def is_held(health: HealthState, notice: Notice, at: Moment) -> bool:
@@ -30,6 +33,9 @@ def _iter_explanations(
 ) -> Iterator[tuple[int, int]]:
     """Yield the age and the grace period, in seconds, of each event that explains an alert."""
     node = health.node
+    if notice.event in _HOST_RENEWAL_EVENTS and not notice.about.startswith(SERVICE_PREFIX):
+        for age_s in _iter_returns(health, notice.about, at):
+            yield age_s, health.settings.health.grace.s
     member_id, label = _find_service(health, notice)
     if (row := node.deployments.get(member_id)) is None:
         return
@@ -46,6 +52,36 @@ def _iter_explanations(
         yield (at.now_ms - health.apart_ms[member_id]) // 1000, health.settings.health.grace.s
     if notice.event == "renewal.failed" and notice.about in health.failing_ms:
         yield (at.now_ms - health.failing_ms[notice.about]) // 1000, RETRY_S
+
+
+def _iter_returns(health: HealthState, member_id: str, at: Moment) -> Iterator[int]:
+    """Yield how long ago this node started, and the host returned, with its renewal already due."""
+    node = health.node
+    due_at = _get_due_time_if_renewable(health, member_id, at.now)
+    started_at = at.now - (at.now_ms - health.core.started_ms) // 1000
+    for back_at in (started_at, node.presence.get_return_time(member_id)):
+        if due_at is not None and back_at is not None and due_at <= back_at:
+            yield abs(at.now - back_at)
+
+
+def _get_due_time_if_renewable(health: HealthState, member_id: str, now: UnixSeconds) -> int | None:
+    """Return when a host's renewal fell due, or None if waiting for it is pointless."""
+    node = health.node
+    if not node.is_active_primary:  # it alerts only about itself
+        own = node.own_certificate
+        # The broker of a timer member starts afresh for each run.
+        if own.state in local_retry.UNDEPLOYED_STATES or health.paths.timer.exists():
+            return None
+        return due_renewals.get_own_planned_time(health.renewal, now)
+    row, mesh = health.ledger.member(member_id), node.get_mesh_row()
+    record = health.ledger.certificate(row.current_serial) if row else None
+    if mesh is None or record is None or record[0].served in local_retry.UNDEPLOYED_STATES:
+        return None
+    member, certificate = record
+    needs_grace = certificate.not_after <= now and member.host != node.host
+    if needs_grace and not expired_grace.covers(mesh.policy, now - certificate.not_after):
+        return None
+    return certificate.renew_at
 
 
 def get_period_s(node: NodeState, member_id: str) -> int:

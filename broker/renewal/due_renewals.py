@@ -4,8 +4,8 @@ Tasks with a waiting caller (rekey, install) come first, then this node's own ce
 members that are due.
 
 Due dates are wall-clock times and are reread on every scan, so a suspend or clock change only
-shifts when work starts. A scan reads due rows in pages. Online members are offered immediately and
-offline ones after the scan ends, so offline machines never delay online ones.
+shifts when work starts. A scan reads due rows in pages. It skips offline members, because the
+failure would be recorded against a host that renews as soon as it is back.
 """
 
 from collections.abc import Hashable, Iterator
@@ -13,8 +13,9 @@ from collections.abc import Hashable, Iterator
 import msgspec
 
 from broker.core.caller import Caller
+from broker.ledger.rows import MemberRow
+from broker.node import presence
 from broker.node.peer_auth import get_primary_endpoint
-from broker.node.presence import compute_heartbeat_timeout_s
 from broker.processes.state import POLL_DELAY_MS_MAX, Candidate
 from broker.renewal import authorization, local_retry, rate_limit
 from broker.renewal.hook_events import list_runnable_hook_work_items
@@ -36,20 +37,12 @@ RESCAN_DELAY_MS = 500
 """Delay before rescanning the ledger after a scan found no member ready for renewal."""
 
 
-OFFLINE_QUEUE_MAX = 4_096
-"""Offline members queued per scan. The next scan finds the rest."""
-
-
-OFFLINE_CHECKS_PER_REQUEST = 256
-"""Offline members rechecked per work request, which takes a few milliseconds at most."""
-
-
 CONTINUE_SCAN_MS = 20
 """Delay before continuing a scan that is too long for one work request."""
 
 
 def iter_members_due_for_renewal(renewal: RenewalState, caller: Caller) -> Iterator[DueRow]:
-    """Yield the members to renew now, online ones first, each with its due certificate.
+    """Yield the members to renew now, each with its due certificate.
 
     Queued rows are handed out before the ledger is read again, so each row is scanned once. A
     queued row may be stale by then, so it is rechecked.
@@ -61,10 +54,6 @@ def iter_members_due_for_renewal(renewal: RenewalState, caller: Caller) -> Itera
             break
         while renewal.due:
             yield from _yield_if_still_due(renewal, renewal.due.popleft(), caller)
-    for _ in range(OFFLINE_CHECKS_PER_REQUEST):
-        if renewal.due_after != SCAN_START or not renewal.due_offline:
-            break
-        yield from _yield_if_still_due(renewal, renewal.due_offline.popleft(), caller)
 
 
 def get_next_scan_delay_ms(renewal: RenewalState, caller: Caller) -> int | None:
@@ -74,7 +63,7 @@ def get_next_scan_delay_ms(renewal: RenewalState, caller: Caller) -> int | None:
     """
     if not renewal.node.is_active_primary or renewal.authority.keys.issuer is None:
         return None
-    if renewal.due or renewal.due_offline or renewal.due_after != SCAN_START:
+    if renewal.due or renewal.due_after != SCAN_START:
         return CONTINUE_SCAN_MS
     wake_times_ms = [renewal.due_wake_ms]
     if renewal.due_not_before_ms < caller.now_ms + RESCAN_DELAY_MS:
@@ -95,32 +84,25 @@ def _queue_next_page(renewal: RenewalState, caller: Caller) -> bool:
     """
     if caller.now_ms < renewal.due_not_before_ms:
         return False
-    is_first_page = renewal.due_after == SCAN_START
-    if is_first_page:
-        renewal.due_offline.clear()
+    if renewal.due_after == SCAN_START:
         renewal.due_wake_ms = 0
     rows = renewal.ledger.members_due_for_renewal(caller.now, SCAN_PAGE_SIZE, renewal.due_after)
-    online_since = caller.now - compute_heartbeat_timeout_s(renewal.node)
-    for row in rows:
-        if _can_attempt_now(renewal, row, caller):
-            _queue_due_member(renewal, row, online_since)
+    renewal.due.extend(row for row in rows if _can_attempt_now(renewal, row, caller))
     if len(rows) < SCAN_PAGE_SIZE:
         renewal.due_after = SCAN_START
-        has_candidates = renewal.due or (is_first_page and renewal.due_offline)
-        renewal.due_not_before_ms = 0 if has_candidates else caller.now_ms + RESCAN_DELAY_MS
+        renewal.due_not_before_ms = 0 if renewal.due else caller.now_ms + RESCAN_DELAY_MS
     else:
         last_member, last_certificate = rows[-1]
         renewal.due_after = (last_certificate.renew_at, last_member.member_id)
     return bool(renewal.due) or len(rows) == SCAN_PAGE_SIZE
 
 
-def _queue_due_member(renewal: RenewalState, row: DueRow, online_since: int) -> None:
-    presence = renewal.node.presence.get(row[0].member_id)
-    # A member that has never sent a heartbeat is new, not offline.
-    if presence is None or presence.seen_at >= online_since:
-        renewal.due.append(row)
-    elif len(renewal.due_offline) < OFFLINE_QUEUE_MAX:
-        renewal.due_offline.append(row)
+def _is_offline(renewal: RenewalState, member: MemberRow, now: UnixSeconds) -> bool:
+    """Return whether a member has stopped reporting. One that has never reported is new."""
+    node = renewal.node
+    if (beat := node.presence.get(member.member_id)) is None:
+        return presence.is_offline(node, member, now)
+    return presence.is_unconfirmed(node, member.member_id, beat.seen_at, now)
 
 
 def _can_attempt_now(renewal: RenewalState, row: DueRow, caller: Caller) -> bool:
@@ -130,6 +112,8 @@ def _can_attempt_now(renewal: RenewalState, row: DueRow, caller: Caller) -> bool
     is_leased = renewal.processes.leases.is_item_leased(("member", member.member_id))
     has_no_listener = member.member_id in renewal.node.presence.timer_ids
     if member.host == renewal.node.host or expired or is_leased or has_no_listener:
+        return False
+    if _is_offline(renewal, member, caller.now):
         return False
     allowed_at_ms = rate_limit.get_earliest_push_ms(renewal, member, certificate, caller)
     if allowed_at_ms > caller.now_ms:

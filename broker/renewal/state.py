@@ -60,7 +60,6 @@ class RenewalState(Subsystem):
 
     Attributes:
         due: Online members to renew now, read from the ledger in pages up to `due_after`.
-        due_offline: Due members that are offline.
         due_not_before_ms: Earliest time for the next ledger scan.
         due_wake_ms: Earliest time at which a rate-limited or backing-off member becomes ready.
         backoff: Backoff after failed attempts, by work key.
@@ -82,7 +81,6 @@ class RenewalState(Subsystem):
     failover: FailoverState
     due: deque[DueRow] = msgspec.field(default_factory=deque)
     due_after: tuple[int, str] = (-1, "")
-    due_offline: deque[DueRow] = msgspec.field(default_factory=deque)
     due_not_before_ms: int = 0
     due_wake_ms: int = 0
     backoff: dict[Hashable, Backoff] = msgspec.field(default_factory=dict)
@@ -114,6 +112,5 @@ class RenewalState(Subsystem):
         self.own_failure = ""
 
     def clear_member_renewal_queues(self) -> None:
-        """Empty the queues of members due for renewal, because another node is now the primary."""
+        """Empty the queue of members due for renewal, because another node is now the primary."""
         self.due.clear()
-        self.due_offline.clear()

@@ -109,7 +109,7 @@ def record_heartbeat(
         gossip=build_outgoing_gossip(roster.failover, caller.now_ms, caller.now),
         nominated=_is_nominated(node, member, presence),
         renew_serial=_get_serial_due_for_renewal(roster, member, caller.now)
-        if presence.timer_s
+        if presence.timer_s or member.last_error  # a push is impossible, or has failed
         else "",
         named=lifecycle.sign_new_name_for_renamed_member(roster, member, request),
         renew_at=mesh.policy.renew_at,

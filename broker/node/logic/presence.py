@@ -18,6 +18,8 @@ SKEW_SAMPLES_MAX = 64
 SKEW_SAMPLES_MIN = 3
 SKEW_FRESH_S = 60
 """Clock offsets from heartbeats older than this are ignored."""
+ABSENCE_S_MIN = 600
+"""A shorter silence is no absence, or a host with a bad link would always have just returned."""
 MISSED_RUNS_MAX = 3
 """A timer member is offline after this many intervals without a run."""
 
@@ -84,6 +86,7 @@ class PresenceTable:
         self._dirty: set[str] = set()
         self._timestamp_only: set[str] = set()
         self._skews: dict[str, tuple[UnixSeconds, int]] = {}
+        self._returned_at: dict[str, UnixSeconds] = {}
         self._by_crl_expiry: dict[UnixSeconds, set[str]] = {}
         self.timer_ids = frozenset(key for key, row in rows.items() if row.timer_s)
         self.copy_holder_ids = frozenset(key for key, row in rows.items() if row.has_copies)
@@ -96,6 +99,10 @@ class PresenceTable:
         self._index_crl_expiry(member_id, presence.crl_until)
         before = self._rows.get(member_id)
         self._rows[member_id] = presence
+        if before is None or (
+            before.went_silent and presence.seen_at - before.seen_at > ABSENCE_S_MIN
+        ):
+            self._returned_at[member_id] = presence.seen_at
         if bool(presence.timer_s) != (member_id in self.timer_ids):
             self.timer_ids ^= {member_id}
         if presence.has_copies != (member_id in self.copy_holder_ids):
@@ -119,6 +126,10 @@ class PresenceTable:
 
     def get(self, member_id: str) -> MemberPresence | None:
         return self._rows.get(member_id)
+
+    def get_return_time(self, member_id: str) -> UnixSeconds | None:
+        """Return when a member's last absence ended, if that was after this broker started."""
+        return self._returned_at.get(member_id)
 
     def get_timeout_s(self, member_id: str, full_node_s: int) -> int:
         """Return how long after its last heartbeat a member still counts as online."""
@@ -158,6 +169,7 @@ class PresenceTable:
             self.timer_ids -= {member_id}
             self.copy_holder_ids -= {member_id}
             self._skews.pop(member_id, None)
+            self._returned_at.pop(member_id, None)
             self._dirty.discard(member_id)
             self._timestamp_only.discard(member_id)
 

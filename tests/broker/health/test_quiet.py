@@ -20,6 +20,7 @@ from tests.support.mesh.notification_helpers import (
     let_time_pass,
     list_notifications,
     mesh_with_notifications,
+    record_renewal_failure,
     renew_members,
 )
 
@@ -258,3 +259,55 @@ def test_reworded_redundancy_alert_still_covers_the_absence(mesh, monkeypatch):
     monkeypatch.setattr("broker.health.hosts.describe_absence", lambda *_: "birch is down")
     let_time_pass(mesh, ROUTINE_S)
     assert list_events(mesh["atlas"]) == ["redundancy.lost"]
+
+
+def list_alerts_about(mesh, node, host):
+    return [n.event for n in list_notifications(mesh[node]) if n.subject == host]
+
+
+@pytest.mark.parametrize("renews", [True, False])
+def test_returning_host_alerts_only_if_it_does_not_renew(mesh, renews):
+    switch_off(mesh, "birch", 22 * DAY_S)
+    renew_members(mesh, "atlas")
+    record_renewal_failure(mesh, "birch", "its port did not respond")
+    let_time_pass(mesh, ROUTINE_S)
+    mesh["birch"].down = False
+    mesh.run(20_000)
+    assert list_alerts_about(mesh, "atlas", "birch") == []
+    if renews:
+        renew_members(mesh, "birch")
+    mesh.run(40_000)
+    assert list_alerts_about(mesh, "atlas", "birch") == ([] if renews else ["renewal.failed"])
+    assert bool(get_status(mesh["atlas"]).problems) != renews
+
+
+def test_host_that_the_primary_failed_to_reach_is_told_to_ask(mesh):
+    let_time_pass(mesh, 21 * DAY_S)
+    birch = mesh["birch"]
+    assert birch.broker.subsystems.renewal.outdated == ""
+    record_renewal_failure(mesh, "birch", "its port did not respond")
+    mesh.run(2_000)
+    assert birch.broker.subsystems.renewal.outdated == birch.peer.serial
+
+
+@pytest.mark.parametrize("node", ["atlas", "birch"])
+def test_expired_server_has_time_to_renew_after_a_boot(mesh, node):
+    deploy(mesh, "birch")
+    mesh["atlas"].down = mesh["birch"].down = True
+    mesh.clock.advance(31 * DAY_S * 1000)
+    mesh[node].restart()
+    if node == "birch":
+        mesh[node].broker.subsystems.renewal.own_failure = "no primary is reachable"
+    mesh.run(30_000)
+    assert list_alerts_about(mesh, node, "birch") == []
+    mesh.run(30_000)
+    assert "member.expired" in list_alerts_about(mesh, node, "birch")
+
+
+def test_host_with_a_bad_link_does_not_keep_its_alert_waiting(mesh):
+    let_time_pass(mesh, 21 * DAY_S)
+    record_renewal_failure(mesh, "birch", "its disk is full")
+    for is_down in (True, False) * 3:
+        mesh["birch"].down = is_down
+        mesh.run(12_000)
+    assert list_alerts_about(mesh, "atlas", "birch") == ["renewal.failed"]

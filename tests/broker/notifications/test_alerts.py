@@ -39,13 +39,14 @@ from tests.support.mesh.notification_helpers import (
     record_renewal_failure,
     renew_members,
     run_notification_checks,
+    stay_online_for,
 )
 from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 
 
 def test_first_renewal_failure_and_recovery_are_notified(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         record_renewal_failure(mesh, "nas", "no address answered")
         run_notification_checks(mesh)
         record_renewal_failure(mesh, "nas", "refused the connection")
@@ -55,7 +56,7 @@ def test_first_renewal_failure_and_recovery_are_notified(home: Path) -> None:
         renew_members(mesh, "nas", "atlas")
         run_notification_checks(mesh)
         assert list_notified_events(mesh["atlas"])[1:] == [("renewal.recovered", "nas")]
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         record_renewal_failure(mesh, "nas", "no address answered")
         run_notification_checks(mesh)
         assert list_notified_events(mesh["atlas"])[2:] == [("renewal.failed", "nas")]
@@ -63,7 +64,7 @@ def test_first_renewal_failure_and_recovery_are_notified(home: Path) -> None:
 
 def test_serving_the_old_certificate_sends_no_renewal_recovery_notification(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         record_renewal_failure(mesh, "nas", "no address answered")
         record_certificate_served_state(mesh, "nas", "installed")
         run_notification_checks(mesh)
@@ -88,11 +89,11 @@ def test_failed_hook_and_stale_service_are_notified_as_distinct_events(home: Pat
 @pytest.mark.long
 def test_restart_neither_repeats_nor_loses_notifications(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         record_renewal_failure(mesh, "nas", "no address answered")
         mesh["atlas"].restart()
         mesh.run(8_000, until=lambda: mesh.is_active_primary(mesh["atlas"]))
-        run_notification_checks(mesh)
+        stay_online_for(mesh, 600_000)  # after a start, a host has `health.grace` to renew
         assert list_notified_events(mesh["atlas"]) == [("renewal.failed", "nas")]
         mesh["atlas"].restart()
         mesh.run(8_000, until=lambda: mesh.is_active_primary(mesh["atlas"]))
@@ -131,7 +132,7 @@ def test_each_expiry_threshold_is_notified_once(
 
 def test_revoking_member_clears_its_alerts_without_recovery_notification(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         record_renewal_failure(mesh, "nas", "no address answered")
         run_notification_checks(mesh)
         mesh["atlas"].ask(Service.CONSOLE, RevokeMember("nas", "gone", "ann"), RevocationAnswer)
@@ -239,7 +240,7 @@ def test_new_primary_announces_its_promotion_and_sends_pending_alerts(home: Path
         mesh.nominate_standby("birch")
         run_notification_checks(mesh)
         assert list_notified_events(mesh["birch"]) == []
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         renew_members(mesh, "atlas", "birch")
         record_renewal_failure(mesh, "nas", "no address answered")
         mesh.run(2_000, until=lambda: mesh.lag("birch") == 0)
@@ -259,7 +260,7 @@ def test_new_primary_announces_its_promotion_and_sends_pending_alerts(home: Path
 def test_demoted_primary_discards_unsent_alerts_about_other_members(home: Path) -> None:
     with mesh_with_notifications(home, "birch", "nas", notify={}) as mesh:
         mesh.nominate_standby("birch")
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         renew_members(mesh, "atlas", "birch")
         record_renewal_failure(mesh, "nas", "no address answered")
         run_notification_checks(mesh)

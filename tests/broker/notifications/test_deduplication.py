@@ -26,6 +26,7 @@ from tests.support.mesh.notification_helpers import (
     record_renewal_failure,
     renew_members,
     run_notification_checks,
+    stay_online_for,
 )
 
 HOOK_ERROR = 'hook web exit 1: "no such unit"; rolled back to 4dc44a'
@@ -118,10 +119,10 @@ def test_new_primary_notifies_recovery_without_repeating_alert(home: Path, host:
 def test_expiring_certificate_is_notified_by_only_one_node(home: Path, host: str) -> None:
     with mesh_with_notifications(home, "birch", "nas") as mesh:
         mesh.nominate_standby("birch")
-        advance_clock_and_check_alerts(mesh, DUE_MS)
+        stay_online_for(mesh, DUE_MS)
         renew_members(mesh, *({*mesh.nodes} - {host}))
         for _ in range(3):
-            advance_clock_and_check_alerts(mesh, 3 * DAY_MS)
+            stay_online_for(mesh, 3 * DAY_MS)
         notified = [
             one
             for each in mesh.nodes.values()

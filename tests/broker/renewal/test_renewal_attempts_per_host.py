@@ -329,10 +329,9 @@ def test_member_throttles_its_own_renewal_attempts_after_a_ca_initiated_renewal(
         mesh.broker.ask(Service.CONSOLE, ForceRenewal("root"), Ack)
 
 
-def test_online_members_are_renewed_before_offline_ones(mesh: RenewalHarness) -> None:
+def test_offline_member_is_renewed_only_once_it_reports_again(mesh: RenewalHarness) -> None:
     away = [mesh.enroll(f"away{number}") for number in range(3)]
     assert away
-    subsystems = mesh.broker.subsystems
     _record_heartbeats(mesh, *(f"away{number}" for number in range(3)))
     mesh.wait(1)
     mesh.enroll("near")
@@ -343,9 +342,10 @@ def test_online_members_are_renewed_before_offline_ones(mesh: RenewalHarness) ->
     while (lease := mesh.lease()) is not None:
         assert isinstance(lease.item, RenewMember)
         hosts.append(lease.item.host)
-    assert hosts[:2] == ["near", "fresh"] or hosts[:2] == ["fresh", "near"]
-    assert sorted(hosts[2:]) == ["away0", "away1", "away2"]
-    assert len(subsystems.renewal.due_offline) == 0
+    assert sorted(hosts) == ["fresh", "near"]
+    mesh.wait(1)
+    _record_heartbeats(mesh, "away1")
+    assert mesh.require_work_lease().item.host == "away1"
 
 
 def _record_heartbeats(mesh: RenewalHarness, *hosts: str) -> None:

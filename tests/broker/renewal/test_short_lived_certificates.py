@@ -95,7 +95,7 @@ def _assert_resource_usage_bounded(
     assert len(subsystems.renewal.rate_limiter) <= HOSTS
     assert len(subsystems.renewal.backoff) <= HOSTS
     assert len(subsystems.processes.tasks.all()) == 0
-    assert len(subsystems.renewal.due) + len(subsystems.renewal.due_offline) <= HOSTS
+    assert len(subsystems.renewal.due) <= HOSTS
     member = ledger.member_by_host("m0")
     assert member is not None
     live = [

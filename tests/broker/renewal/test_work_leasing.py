@@ -3,17 +3,10 @@
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from broker.clock import boottime_ms
 from broker.ledger.ledger import Ledger
 from broker.processes.state import AwaitedWorkerTask
-from broker.renewal.due_renewals import (
-    CONTINUE_SCAN_MS,
-    OFFLINE_CHECKS_PER_REQUEST,
-    OFFLINE_QUEUE_MAX,
-    SCAN_PAGE_SIZE,
-)
+from broker.renewal.due_renewals import SCAN_PAGE_SIZE
 from broker.units import Millis, UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.ids import Service
@@ -135,34 +128,3 @@ def test_consecutive_work_requests_share_one_query_for_members_due_for_renewal(
     for _ in range(SCAN_PAGE_SIZE - 2):
         assert broker.send(worker, LEASE_MEMBERS_ONLY, LeaseWorkReply).lease is not None
     assert len(queries) == 1
-
-
-def test_queue_of_offline_members_due_for_renewal_is_checked_in_small_batches(
-    broker: InProcessBroker, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """One scan must not block the broker, even with thousands of queued members."""
-    enroll_member_by_invite(broker, "nas")
-    subsystems = broker.subsystems
-    member = subsystems.core.ledger.member_by_host("nas")
-    assert member is not None
-    (certificate,) = subsystems.core.ledger.list_member_certificates(member.member_id, 1)
-    gone = replace(certificate, serial="00")
-    subsystems.renewal.due_offline.extend([(member, gone)] * OFFLINE_QUEUE_MAX)
-    subsystems.renewal.due_not_before_ms = Millis(boottime_ms() + 60_000)
-    lookups = []
-    original = Ledger.member
-
-    def counting_member_lookup(self: Ledger, member_id: str) -> object:
-        lookups.append(member_id)
-        return original(self, member_id)
-
-    monkeypatch.setattr(Ledger, "member", counting_member_lookup)
-    worker = broker.register_worker(Service.RENEWAL)
-    answer = broker.send(worker, LEASE_MEMBERS_ONLY, LeaseWorkReply)
-    assert answer.lease is None
-    assert len(lookups) <= OFFLINE_CHECKS_PER_REQUEST
-    # The remaining entries are checked by later requests until the queue is empty.
-    while subsystems.renewal.due_offline:
-        assert answer.next_in_ms == CONTINUE_SCAN_MS
-        answer = broker.send(worker, LEASE_MEMBERS_ONLY, LeaseWorkReply)
-    assert answer.next_in_ms > CONTINUE_SCAN_MS

@@ -62,6 +62,14 @@ def advance_clock_and_check_alerts(mesh: InProcessMesh, ms: int) -> None:
     run_notification_checks(mesh)
 
 
+def stay_online_for(mesh: InProcessMesh, ms: int) -> None:
+    """Like `advance_clock_and_check_alerts`, but no host seems to return from an absence."""
+    mesh.clock.advance(ms)
+    for node in mesh.nodes.values():
+        mesh.send_heartbeats(node)
+    advance_clock_and_check_alerts(mesh, 0)
+
+
 def let_time_pass(mesh: InProcessMesh, seconds: int) -> None:
     """Let the nodes see the current state, skip ahead, and run until they trust their reports."""
     mesh.run(1_000)

@@ -56,7 +56,7 @@ def join(atlas: RealNode, pi: RealNode, *, rejoin: bool) -> None:
     """Enroll the node `pi` with a new invite."""
     arguments = ["--node-name", "pi", "--listen", "127.0.0.2"]
     arguments += ["--enroll-port", str(PORT), "--mesh-port", str(PORT + 1)]
-    for setting in (*SETTINGS, *FAST_SETTINGS):
+    for setting in (*SETTINGS, *FAST_SETTINGS, 'health.grace="5s"'):
         arguments += ["--setting", setting]
     invite = atlas.certmesh("invite", "create", "pi", *(["--rejoin"] if rejoin else []))
     code = next(str(text) for text in invite.values() if str(text).startswith("cm1:"))
