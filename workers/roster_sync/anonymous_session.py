@@ -67,6 +67,11 @@ class SessionWithoutClientCertificate:
         del method, path, body, kind, timeout_s
         raise PeerUnreachableError(f"cannot call {endpoint.host} without a client certificate")
 
+    def get_last_address(self, endpoint: NodeEndpoint) -> str:
+        """Return "", because no connection outlasts its request."""
+        del endpoint
+        return ""
+
     def abort(self) -> None:
         """Do nothing. The request runs until its own timeout."""
 
