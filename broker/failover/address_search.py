@@ -53,11 +53,12 @@ def keep_working_address(reported: NodeEndpoint, address: str) -> NodeEndpoint:
     return replace(reported, addresses=(address, *reported.addresses)[:ADDRESSES_MAX])
 
 
-def keep_known_address(listed: NodeEndpoint, known: NodeEndpoint | None) -> NodeEndpoint:
-    """Keep the first address of the same primary until a heartbeat shows which one works."""
-    if known is None or known.host != listed.host or not known.addresses:
+def keep_known_addresses(listed: NodeEndpoint, known: NodeEndpoint | None) -> NodeEndpoint:
+    """Keep the same primary's addresses until the next heartbeat shows which of them works."""
+    if known is None or known.host != listed.host:
         return listed
-    return keep_working_address(listed, known.addresses[0])
+    addresses = tuple(dict.fromkeys((*known.addresses, *listed.addresses)))
+    return replace(listed, addresses=addresses) if len(addresses) <= ADDRESSES_MAX else known
 
 
 def list_candidates(

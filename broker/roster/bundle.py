@@ -128,7 +128,7 @@ def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundl
         node.mesh_view.unstored_bundle = None
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
     if newer_term and (listed := bundle.find_primary_endpoint(body)):
-        node.mesh_view.primary = address_search.keep_known_address(listed, node.mesh_view.primary)
+        node.mesh_view.primary = address_search.keep_known_addresses(listed, node.mesh_view.primary)
 
 
 @handler(by=Service.GATEWAY)

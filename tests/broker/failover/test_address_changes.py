@@ -157,6 +157,20 @@ def test_host_keeps_the_working_address_that_the_primary_no_longer_advertises(
     assert lan.get_primary_addresses(host) == (near, "192.168.1.10")
 
 
+def test_trust_bundle_does_not_take_the_working_address_away(lan: AddressedMesh) -> None:
+    tunnel, near = "10.8.0.1", lan.get_address("atlas")
+    lan.configure("atlas", "node", addresses=(near, tunnel))
+    lan.run(2_000)
+    lan.routes["cedar", "atlas"] = tunnel
+    lan.configure("atlas", "node", addresses=(near, "192.168.1.10"))
+    lan.partition("atlas", "cedar")
+    lan.partition("birch", "cedar")
+    lan.run(25_000)
+    lan.cuts.clear()
+    lan.sync(lan["cedar"])
+    assert set(lan.get_primary_addresses("cedar")) == {near, tunnel, "192.168.1.10"}
+
+
 def test_host_finds_the_primary_again_at_the_address_through_which_it_joined(
     lan: AddressedMesh,
 ) -> None:
