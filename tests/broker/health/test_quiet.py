@@ -283,11 +283,12 @@ def test_returning_host_alerts_only_if_it_does_not_renew(mesh, renews):
 
 def test_host_that_the_primary_failed_to_reach_is_told_to_ask(mesh):
     let_time_pass(mesh, 21 * DAY_S)
-    birch = mesh["birch"]
-    assert birch.broker.subsystems.renewal.outdated == ""
+    renewal = mesh["birch"].broker.subsystems.renewal
+    before = renewal.outdated
     record_renewal_failure(mesh, "birch", "its port did not respond")
     mesh.run(2_000)
-    assert birch.broker.subsystems.renewal.outdated == birch.peer.serial
+    marked = (before, renewal.outdated)
+    assert marked == ("", mesh["birch"].peer.serial)
 
 
 @pytest.mark.parametrize("node", ["atlas", "birch"])

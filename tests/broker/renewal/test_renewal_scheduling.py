@@ -175,6 +175,7 @@ def test_member_reports_cannot_change_its_due_date(mesh: RenewalHarness) -> None
     ((_, due), _) = mesh.broker.ledger.members_due_for_renewal(wall_clock_s() + 10**6, 10)
     assert (due.renew_at, due.not_after) == (nas.renew_at, nas.not_after)
     mesh.wait(178)
+    mesh.broker.send(mesh.gateway, lie, HeartbeatAnswer)
     assert {mesh.require_work_lease().item.host, mesh.require_work_lease().item.host} == {
         "nas",
         "pi",

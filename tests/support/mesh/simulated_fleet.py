@@ -93,6 +93,7 @@ class SimulatedMemberFleet:
         """
         for _ in range(seconds // step_s):
             self.mesh.wait(step_s)
+            self.send_heartbeats(only_due=True)  # the others make no difference to renewal
             self.run_push_renewals()
             self.run_pull_renewals()
             now = wall_clock_s()
@@ -102,7 +103,7 @@ class SimulatedMemberFleet:
                 if member.failure_mode != "off" and member.issued.not_after <= now
             ]
 
-    def send_heartbeats(self) -> None:
+    def send_heartbeats(self, *, only_due: bool = False) -> None:
         """Send a heartbeat from every running member that has a valid certificate."""
         mesh = self.mesh.broker.ledger.mesh()
         assert mesh is not None
@@ -113,6 +114,7 @@ class SimulatedMemberFleet:
             )
             for member in self.members.values()
             if member.failure_mode != "off" and member.issued.not_after > wall_clock_s()
+            if not only_due or member.issued.renew_at <= wall_clock_s()
         ]
         self.mesh.broker.dispatch_request_batch(
             [(identity, request, secrets.token_bytes(16)) for identity, request in calls]
