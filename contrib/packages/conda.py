@@ -1,6 +1,6 @@
 """Lock and download conda-forge's Python. Run this through `tools.run`, which provides rattler.
 
-Usage: conda lock | conda fetch DIRECTORY GROUP...
+Usage: conda lock [ARCHITECTURE...] | conda fetch DIRECTORY GROUP...
 """
 
 import asyncio
@@ -12,10 +12,11 @@ from pathlib import Path
 
 import rattler
 from rattler import package_streaming
+from rattler.exceptions import SolverError
 from rattler.package.build_string import BuildString
 
-from contrib.packages import licenses, targets
-from contrib.packages.targets import Pin, Target
+from contrib.packages import licenses, targets, versions
+from contrib.packages.targets import BuildError, Pin, Target
 
 CHANNEL = rattler.Channel(os.environ.get("CONDA_FORGE_MIRROR", "conda-forge"))
 BUNDLED = {"python", "bzip2", "libexpat", "libffi", "liblzma", "libmpdec", "libzlib", "openssl"}
@@ -25,24 +26,44 @@ HEADER = """\
 """
 
 
-async def lock() -> None:
-    groups = {target.name: await _solve(target) for target in targets.TARGETS.values()}
-    groups["notices"] = [(await _list_builds(name, "linux-64"))[0] for name in licenses.NOTICES]
-    lines = sorted(
-        f"{group} {r.subdir} {r.name.normalized} {r.version} {r.build} {r.sha256.hex()} {r.license}"
-        for group, records in groups.items()
-        for r in records
-    )
+async def lock(names: list[str]) -> None:
+    """Update the pins of the named architectures, or all pins and their date."""
+    if unknown := set(names) - targets.TARGETS.keys():
+        raise BuildError(f"unknown architecture {min(unknown)}; use amd64 or arm64")
     today = datetime.now(UTC).date()  # noqa: TID251 (a build tool)
-    text = "\n".join((f"{HEADER}locked {today}", *lines, ""))
+    openssl = versions.choose_openssl_series(today)
+    groups = {group: targets.read_pins(group) for group in (*targets.TARGETS, "notices")}
+    for name in names or targets.TARGETS:
+        try:
+            records = await _solve(targets.TARGETS[name], openssl)
+        except SolverError as error:
+            raise BuildError(
+                f"the channel has no Python {targets.PYTHON} with OpenSSL {openssl} for {name}; "
+                f"set CONDA_FORGE_MIRROR to a complete mirror\n{error}"
+            ) from None
+        groups[name] = [_make_pin(name, record) for record in records]
+    if not names:
+        newest = [(await _list_builds(name, "linux-64"))[0] for name in licenses.NOTICES]
+        groups["notices"] = [_make_pin("notices", record) for record in newest]
+    lines = sorted(" ".join(pin) for pins in groups.values() for pin in pins)
+    locked_on = targets.read_lock_date() if names else today
+    text = "\n".join((f"{HEADER}locked {locked_on}", *lines, ""))
     targets.CONDA_LOCK.write_text(text, encoding="utf-8")
 
 
-async def _solve(target: Target) -> list[rattler.RepoDataRecord]:
+def _make_pin(group: str, record: rattler.RepoDataRecord) -> Pin:
+    release = (record.name.normalized, str(record.version), str(record.build))
+    return Pin(group, record.subdir, *release, record.sha256.hex(), str(record.license))
+
+
+async def _solve(target: Target, openssl: str) -> list[rattler.RepoDataRecord]:
     system = {"__glibc": f"2.{targets.GLIBC_MINOR}", "__linux": "5.3", "__unix": "0"}
     records = await rattler.solve(
         [CHANNEL],
-        [f"python {targets.PYTHON}.* *_cp{targets.PYTHON.replace('.', '')}"],
+        [
+            f"python {targets.PYTHON}.* *_cp{targets.PYTHON.replace('.', '')}",
+            f"openssl {openssl}.*",
+        ],
         platforms=[target.subdir, "noarch"],
         virtual_packages=[
             rattler.GenericVirtualPackage(
@@ -54,7 +75,9 @@ async def _solve(target: Target) -> list[rattler.RepoDataRecord]:
     # ICU adds 41 MB and needs a recent libstdc++. If the newest SQLite has no build without it, the
     # solver would fall back to an older Python, although SQLite's interface is stable.
     builds = await _list_builds("libsqlite", target.subdir)
-    sqlite = next(r for r in builds if not any(name.startswith("icu") for name in r.depends))
+    builds = [r for r in builds if not any(name.startswith("icu") for name in r.depends)]
+    version = versions.choose_sqlite({str(r.version) for r in builds})
+    sqlite = next(r for r in builds if str(r.version) == version)
     return [*(record for record in records if record.name.normalized in BUNDLED), sqlite]
 
 
@@ -79,7 +102,10 @@ async def fetch(directory: Path, pins: list[Pin]) -> None:
 
 if __name__ == "__main__":
     if sys.argv[1] == "lock":
-        asyncio.run(lock())
+        try:
+            asyncio.run(lock(sys.argv[2:]))
+        except BuildError as error:
+            sys.exit(f"cannot update {targets.CONDA_LOCK.name}: {error}")
     else:
         wanted = [pin for group in sys.argv[3:] for pin in targets.read_pins(group)]
         asyncio.run(fetch(Path(sys.argv[2]), wanted))

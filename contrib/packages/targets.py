@@ -54,3 +54,9 @@ def find_native() -> Target:
 def read_pins(group: str) -> list[Pin]:
     lines = CONDA_LOCK.read_text(encoding="utf-8").splitlines()
     return [Pin(*line.split(maxsplit=6)) for line in lines if line.startswith(f"{group} ")]
+
+
+def read_lock_date() -> str:
+    """Return the ISO date on which all pins were last updated."""
+    lines = CONDA_LOCK.read_text(encoding="utf-8").splitlines()
+    return next(line.split()[1] for line in lines if line.startswith("locked "))

@@ -50,4 +50,7 @@ def _install(directory: Path) -> None:
 
 
 if __name__ == "__main__":
-    run(*sys.argv[1:])
+    try:
+        run(*sys.argv[1:])
+    except subprocess.CalledProcessError as error:
+        sys.exit(error.returncode)  # the program has printed the reason

@@ -1,7 +1,6 @@
 """Lay out the files that the .deb, the .rpm and the tarball have in common."""
 
 import gzip
-import re
 import shutil
 import subprocess
 import sys
@@ -10,7 +9,7 @@ from pathlib import Path
 
 from broker.runtime import bundle
 from contrib.generate.manual import render_man_pages
-from contrib.packages import runtime, targets
+from contrib.packages import manual, runtime, targets
 from contrib.packages.targets import CHECKOUT, PREFIX, SITE_PACKAGES, Target
 
 LAUNCHER = f"""\
@@ -28,8 +27,7 @@ def lay_out(tree: Path, target: Target, revision: int = 1) -> None:
     runtime.compile_bytecode(runtime.prepare(targets.find_native()), private)
     copy = ("cp", "-RT", runtime.prepare(target), private)
     subprocess.run(copy, check=True)
-    (locked,) = re.findall(r"(?m)^locked (.*)", targets.CONDA_LOCK.read_text(encoding="utf-8"))
-    put(private / bundle.FILE.name, f"{revision} {locked}\n".encode())
+    put(private / bundle.FILE.name, f"{revision} {targets.read_lock_date()}\n".encode())
     put(private / "bin/certmesh", LAUNCHER.encode(), 0o755)
     put(private / "licenses/certmesh/LICENSE", (CHECKOUT / "LICENSE").read_bytes())
     (tree / "usr/bin").mkdir()
@@ -40,7 +38,7 @@ def lay_out(tree: Path, target: Target, revision: int = 1) -> None:
         put(tree / f"usr/share/man/man1/{name}.gz", gzip.compress(text.encode(), mtime=0))
     changelog = gzip.compress((CHECKOUT / "CHANGELOG.md").read_bytes(), mtime=0)
     put(tree / "usr/share/doc/certmesh/CHANGELOG.md.gz", changelog)
-    shutil.copytree(CHECKOUT / "docs", tree / "usr/share/doc/certmesh/docs")
+    manual.copy(tree / "usr/share/doc/certmesh/docs")
     runtime.normalize_modes(tree)
 
 

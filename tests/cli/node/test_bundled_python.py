@@ -31,10 +31,21 @@ def test_version_says_whether_python_is_bundled(certmesh):
 
 
 @pytest.mark.parametrize(("month", "is_old"), [(7, False), (8, True)])
-def test_doctor_mentions_old_components(month, is_old):
+def test_doctor_mentions_old_components(month, is_old, monkeypatch):
+    monkeypatch.setattr(ssl, "OPENSSL_VERSION", "OpenSSL 9.0.0 1 Jan 2030")
     now = datetime(2030, month, 1, tzinfo=UTC).timestamp()
     (finding,) = package.check_age(SimpleNamespace(now=now))
     assert (finding.state != "ok", bool(finding.hint)) == (is_old, is_old)
+
+
+@pytest.mark.parametrize(
+    ("version", "day", "state"), [("3.5.9", 7, "ok"), ("3.5.9", 8, "warn"), ("3.6.5", 7, "warn")]
+)
+def test_doctor_warns_of_unsupported_openssl_in_a_recent_build(version, day, state, monkeypatch):
+    monkeypatch.setattr(ssl, "OPENSSL_VERSION", f"OpenSSL {version} 29 Sep 2026")
+    now = datetime(2030, 4, day, tzinfo=UTC).timestamp()
+    (finding,) = package.check_age(SimpleNamespace(now=now))
+    assert finding.state == state
 
 
 def test_new_revision_of_the_same_code_restarts_the_node():
