@@ -22,6 +22,7 @@ ROOT_VARIABLE = "CERTMESH_SERVICE_ROOT"
 
 ACCOUNT = privileges.ACCOUNT
 PACKAGED_PROGRAM = "/usr/lib/certmesh/bin/certmesh"
+PACKAGED_PYTHON = "/usr/lib/certmesh/bin/python3"
 SYSTEM_UNIT_DIR = Path("/etc/systemd/system")
 PACKAGE_UNIT_DIR = Path("/usr/lib/systemd/system")
 SYSTEMD_RUNTIME_DIR = Path("/run/systemd/system")
@@ -31,7 +32,8 @@ _SAFE_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 """Paths with no characters that systemd would expand, split or unquote."""
 
 _LONG_RUNNING_ONLY = re.compile(
-    r"^(ExecReload=|Restart|# Do not restart|# The unit becomes active|\[Install]|WantedBy=).*\n",
+    r"^(ExecReload=|ExecStop=|Restart|\[Install]|WantedBy="
+    r"|# (Do not restart|The unit becomes active|A restart keeps|Only root can ask)).*\n",
     re.MULTILINE,
 )
 _TIMER = """\
@@ -91,6 +93,7 @@ class SystemdUnit(msgspec.Struct, frozen=True):
         template = "system.service" if self.system else "user.service"
         packaged = resources.files(__package__).joinpath(template).read_text(encoding="utf-8")
         text = packaged.replace(PACKAGED_PROGRAM, str(self.program))
+        text = text.replace(PACKAGED_PYTHON, str(self.program.with_name("python3")))
         if self.every_s:
             text = _LONG_RUNNING_ONLY.sub("", text).replace("Type=exec", "Type=oneshot")
             text = text.replace(" up --foreground", f" sync --every {self.every_s}s")

@@ -1,0 +1,113 @@
+"""systemd's restart keeps a primary's role, and its stop hands the role over."""
+
+import json
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from contrib.packages.targets import CHECKOUT
+from tests.support.environment import ORIGINAL
+from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
+from tests.support.polling import eventually
+from tests.system.packaging.home import Home
+
+pytestmark = needs_debian_host
+
+RELEASE_WITHOUT_EXEC_STOP = "4bd7888"
+AS_ANN = "runuser -u ann -- env -C / XDG_RUNTIME_DIR=/run/user/$(id -u ann) "
+START_USER_MANAGER = """
+useradd --create-home ann
+chmod 755 /sys/fs/cgroup  # the container's own group, which only root could enter
+mkdir -p /var/lib/systemd/linger; touch /var/lib/systemd/linger/ann
+systemctl start systemd-logind user@$(id -u ann)
+"""
+
+
+class Pair:
+    """The primary atlas and the standby birch, whose grace period outlasts the test."""
+
+    def __init__(self, site, prefix=""):
+        self.site, self._prefix = site, prefix
+        self.run("certmesh init home --profile just-me --yes")
+        self.run("certmesh config set failover.grace 10m")
+        self.run("certmesh up --timeout 3m")
+        site.add_machine("birch")
+        site.sh("birch", f"certmesh join '{self.invite('birch')}' --yes; certmesh up --timeout 3m")
+        self.run("certmesh standby nominate birch --yes")
+        self.wait_for_standby()
+
+    def run(self, line):
+        return self.site.sh("atlas", self._prefix + line)
+
+    def ask(self, line):
+        return json.loads(self.run(f"certmesh --json {line} || true"))
+
+    def invite(self, host):
+        return self.ask(f"invite create {host}")["invite"]
+
+    def wait_for_standby(self):
+        def is_ready():
+            return "ready" in self.run("certmesh standby list || true").split()
+
+        eventually(is_ready, within_s=120)
+
+    def check_role_is_kept(self, restart):
+        def get_process():
+            return self.run("pgrep --oldest --full [s]upervisord")
+
+        term, process = self.ask("status")["node"]["term"], get_process()
+        restart()
+        self.run("certmesh up --timeout 3m")
+        assert get_process() != process
+        node = self.ask("status")["node"]
+        assert (node["role"], node["term"]) == ("primary", term)
+        self.wait_for_standby()
+        assert self.site.ask("birch", "status")["node"]["role"] == "standby"
+
+    def wait_for_handover(self):
+        eventually(lambda: self.site.ask("birch", "status")["node"]["role"] == "primary", 60)
+
+
+@pytest.fixture
+def site(tmp_path):
+    with ExitStack() as stack:
+        yield Home(tmp_path, stack)
+
+
+def test_system_unit_keeps_role_and_invites_until_the_host_shuts_down(site):
+    site.add_machine("atlas")
+    pair = Pair(site)
+    invite = pair.invite("cedar")
+    pair.check_role_is_kept(lambda: pair.run("systemctl restart certmesh.service"))
+    pair.check_role_is_kept(lambda: pair.run("systemctl try-restart certmesh dbus"))
+    site.add_machine("cedar")
+    site.sh("cedar", f"certmesh join '{invite}' --yes")
+    site.hosts["atlas"].shut_down()
+    pair.wait_for_handover()
+
+
+def test_user_unit_keeps_the_role_until_it_is_stopped(site):
+    site.add_machine("atlas")
+    site.sh("atlas", f"systemctl disable certmesh; {START_USER_MANAGER}")
+    site.sh("atlas", f"{AS_ANN} certmesh service install")
+    pair = Pair(site, AS_ANN)
+    pair.check_role_is_kept(lambda: pair.run("systemctl --user restart certmesh"))
+    pair.run("systemctl --user stop certmesh")
+    pair.wait_for_handover()
+
+
+def test_upgrade_from_a_unit_without_exec_stop_keeps_the_role(site, tmp_path):
+    source = tmp_path / "source"
+    subprocess.run(("git", "clone", "--quiet", "--no-checkout", CHECKOUT, source), check=True)
+    subprocess.run(("git", "checkout", "-q", RELEASE_WITHOUT_EXEC_STOP), cwd=source, check=True)
+    build = (sys.executable, "-m", "contrib.packages", "dist", "deb")
+    subprocess.run(build, cwd=source, env=ORIGINAL, check=True)
+    atlas = site.add_bare_machine("atlas")
+    install_certmesh(atlas, next(source.glob("dist/*.deb")).read_bytes())
+    assert "ExecStop" not in site.sh("atlas", "systemctl cat certmesh")
+    pair = Pair(site)
+    pair.check_role_is_kept(lambda: install_certmesh(atlas))
+    pair.run("systemctl stop certmesh")
+    pair.wait_for_handover()
