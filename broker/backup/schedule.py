@@ -109,6 +109,7 @@ def get_next_backup_time(backups: BackupState, now: UnixSeconds) -> UnixSeconds 
         return None
     if (
         last is None
+        or backups.progress.failure
         or _have_keys_changed_since(backups, last.last_scheduled_backup)
         or last.last_scheduled_backup.at > now + DAY_S
     ):
@@ -141,7 +142,10 @@ def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | No
         )
     if every_s and backups.progress.failure:
         return build_problem(
-            ProblemCode.BACKUP_FAILED, "the last backup failed", detail=backups.progress.failure
+            ProblemCode.BACKUP_FAILED,
+            "the last backup failed",
+            detail=backups.progress.failure,
+            remedy=backups.progress.remedy,
         )
     if last is not None and not every_s and _is_kit_replaced(backups, last.kit_id):
         return Problem(
@@ -264,7 +268,7 @@ def _record_completed_backup(
     if not isinstance(outcome, CompletedBackup):
         _on_backup_failed(backups, job, batch, outcome)
         return
-    backups.progress.running, backups.progress.failure = False, ""
+    backups.progress.running = False
     line = outcome.line
     log(EventName.BACKUP_CREATED, path=line.path, bytes=line.size_bytes, digest=line.digest)
     last = LastBackup(
@@ -283,6 +287,8 @@ def _record_completed_backup(
             else LastScheduledBackup(UnixSeconds(0), job.trusted)
         )
         last = msgspec.structs.replace(last, scheduled=scheduled)
+    else:
+        backups.progress.failure = ""
     batch.set_node_local_value(LOCAL_BACKUP, encode_untagged_struct(last))
     if backups.node.is_active_primary:
         batch.append(BackupCreated(backups.node.host, line.name, line.digest), job.actor)
@@ -295,11 +301,15 @@ def _on_backup_failed(backups: BackupState, job: _BackupJob, batch: Batch, outco
         if isinstance(outcome, errors.MeshError)
         else errors.InternalError(f"unexpected error: {outcome!r}")
     )
-    backups.progress.running, backups.progress.failure = False, error.detail
-    is_transient = isinstance(error, errors.BusyError)
-    backups.progress.not_before_ms = boottime_ms() + (
-        TRANSIENT_RETRY_DELAY_MS if is_transient else RETRY_DELAY_MS
-    )
+    progress = backups.progress
+    progress.running = False
+    if not job.has_custom_path:  # which says nothing about the scheduled backups
+        progress.failure = error.detail
+        progress.remedy = error.hint if isinstance(error, errors.StorageError) else ""
+        is_transient = isinstance(error, errors.BusyError)
+        progress.not_before_ms = boottime_ms() + (
+            TRANSIENT_RETRY_DELAY_MS if is_transient else RETRY_DELAY_MS
+        )
     log(EventName.BACKUP_FAILED, path=str(job.path), detail=error.detail, hint=error.hint)
     job.done(batch, error)
 

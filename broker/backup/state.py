@@ -26,6 +26,7 @@ class BackupProgress(msgspec.Struct):
     make: Callable[[BackupParams], StagedBackup] | None = None
     running: bool = False
     failure: str = ""
+    remedy: str = ""
     not_before_ms: int = 0
 
 

@@ -9,6 +9,7 @@ file. The broker signs the header and renames the file to its final name.
 import contextlib
 import errno
 import os
+import shlex
 import shutil
 import sys
 import tempfile
@@ -40,6 +41,7 @@ from broker.backup.file import (
     write_signed_trailer,
 )
 from broker.clock import wall_clock_s
+from broker.host import mounts
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import JournalHead, MeshRow, RolloverRow
 from broker.ledger.sqlite.archive import copy_archive
@@ -86,6 +88,12 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
     target = _choose_unused_backup_path(params)
     if os.path.lexists(target):
         raise errors.ConflictError(f"{target} already exists", hint="choose a different file name")
+    is_configured = bool(params.moment) and target.parent == Path(settings.backup.directory)
+    if is_configured and (point := mounts.find_unmounted(target.parent)) is not None:
+        raise errors.StorageError(
+            f"cannot write {target}: no disk is mounted at {point}",
+            hint=f"sudo mount {shlex.quote(str(point))}",
+        )
     staged = get_backup_staging_path(target)
     work_parent = Path(params.work_directory or paths.data)
     try:
@@ -96,16 +104,26 @@ def make_backup(settings: Settings, paths: Paths, params: BackupParams) -> Stage
     except OSError as error:
         with contextlib.suppress(OSError):  # the directory itself may be unusable
             staged.unlink()
-        is_full = error.errno in {errno.ENOSPC, errno.EDQUOT}
         raise errors.StorageError(
             f"cannot write {target}: {error.strerror}",
-            hint=f"free up disk space in {target.parent}"
-            if is_full
-            else f"check that the node can write to {target.parent}, or choose another directory",
+            hint=_advise_on_write_error(error, target.parent, is_configured=is_configured),
         ) from None
     except BaseException:
         staged.unlink(missing_ok=True)
         raise
+
+
+def _advise_on_write_error(error: OSError, directory: Path, *, is_configured: bool) -> str:
+    if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+        return f"free up disk space in {directory}"
+    if is_configured and _is_in_unit_sandbox():
+        command = f"sudo certmesh config set backup.directory {shlex.quote(str(directory))}"
+        return f"mount the backup disk; if it is mounted, run: {command}"
+    return f"check that the node can write to {directory}, or choose another directory"
+
+
+def _is_in_unit_sandbox() -> bool:
+    return Path("/run/systemd/system").is_dir() and bool(os.statvfs("/").f_flag & os.ST_RDONLY)
 
 
 def _choose_unused_backup_path(params: BackupParams) -> Path:
@@ -115,7 +133,7 @@ def _choose_unused_backup_path(params: BackupParams) -> Path:
     behind.
     """
     path, timestamp = Path(params.target), params.moment
-    while timestamp and path.exists():
+    while timestamp and os.path.lexists(path):
         name = path.name.replace(
             format_filename_time(timestamp), format_filename_time(timestamp + 1)
         )

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.cli.doctor import backup_directory
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.display.formatting import format_size
@@ -33,6 +34,7 @@ def check_disk_space(node: DoctorContext) -> Iterator[Finding]:
     paths, backup = node.paths, node.settings.backup.directory
     directories = (paths.data, paths.log, paths.run, *((Path(backup),) if backup else ()))
     yield from evaluate_disk_space(_measure_file_systems(directories))
+    yield from backup_directory.check(node)
 
 
 def evaluate_disk_space(disks: Iterable[FileSystemUsage]) -> Iterator[Finding]:

@@ -7,10 +7,17 @@ from typing import get_origin
 
 import click
 
+from broker.cli.commands.node.up import start_node, stop_for_restart, wait_until_ready
 from broker.cli.context import CLIContext
-from broker.cli.node.settings_change import change_settings, print_settings_change_notes
+from broker.cli.node import reload
+from broker.cli.node.settings_change import (
+    SettingsChange,
+    change_settings,
+    print_settings_change_notes,
+)
 from broker.cli.node.settings_file import format_toml_value, parse_toml, read_settings_text
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.service import backup_directory
 from broker.errors import ConflictError, SettingsError
 from broker.host import openssh
 from broker.settings import shared
@@ -18,6 +25,7 @@ from broker.settings.loading import get_setting_types
 from broker.settings.notify_targets import redact_setting
 from broker.settings.values import InvalidChoiceError, parse_new_setting
 from broker.wire.hostname import consists_of_dns_labels
+from broker.wire.problems import ProblemCode
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Validate without changing anything.")
 
@@ -142,10 +150,54 @@ def _node_manages_ssh_configuration(ctx: CLIContext) -> bool:
     return setup is not None and setup.home == os.path.realpath(ctx.home)
 
 
+def _change_settings_and_sandbox(
+    ctx: CLIContext, values: Mapping[str, object], *, dry_run: bool
+) -> SettingsChange:
+    """Change the settings, and let the system unit write to `backup.directory` if that is one."""
+    unit = backup_directory.find_unit(ctx.home) if backup_directory.SETTING in values else None
+    if unit is None:
+        return change_settings(ctx, values, dry_run=dry_run)
+    value = str(values[backup_directory.SETTING] or "")
+    if (directory := backup_directory.resolve(ctx.home, value)) is not None:
+        backup_directory.check(unit, directory)
+    if dry_run:
+        return change_settings(ctx, values, dry_run=True)
+    if directory is not None:
+        change_settings(ctx, values, dry_run=True)  # an invalid value must create no directory
+        backup_directory.prepare(ctx, value, directory)
+    change = change_settings(ctx, values)
+    backup_directory.update_drop_in(unit, directory)
+    if directory is None:
+        return change
+    if change.reload is not None and backup_directory.is_blocked_by_sandbox(unit, directory):
+        _restart_unit(ctx)
+    if backup_directory.is_on_disk_of(ctx.home, directory):
+        ctx.screen.print_note(
+            f"{directory} is on the same file system as the CA; if a disk belongs there, "
+            "mount it and run this command again"
+        )
+    return change
+
+
+def _restart_unit(ctx: CLIContext) -> None:
+    """Apply a new sandbox, and keep the node's role."""
+    locks_ca = reload.restart_would_lock_ca(ctx.create_api_client())
+    if locks_ca and ctx.is_interactive:
+        ctx.confirm(reload.LOCK_CONFIRMATION)
+    stop_for_restart(ctx)
+    start_node(ctx)
+    wait_until_ready(ctx)
+    if locks_ca:
+        unlock = ctx.format_command("ca unlock")
+        ctx.screen.warn(
+            ProblemCode.CA_LOCKED, f"the CA is now locked; to issue certificates: {unlock}"
+        )
+
+
 def _change_settings_and_print_result(
     ctx: CLIContext, schema: str, values: Mapping[str, object], *, dry_run: bool
 ) -> None:
-    change = change_settings(ctx, values, dry_run=dry_run)
+    change = _change_settings_and_sandbox(ctx, values, dry_run=dry_run)
     shown = {name: redact_setting(name, value, as_json=ctx.json) for name, value in values.items()}
     if ctx.json:
         result = {"file": str(ctx.settings_file), "settings": shown, "changed": change.changed}
