@@ -54,6 +54,7 @@ def test_service_install_creates_user_home_symlink_and_unit(
     assert fake_systemd_machine.etc.readlink() == Path("/var/lib/certmesh")
     text = fake_systemd_machine.unit.read_text()
     assert "ExecStart=/opt/certmesh/bin/certmesh --home /var/lib/certmesh up --foreground" in text
+    assert " /opt/certmesh/bin/python3 -I -m broker.cli.service.restart /var/lib/certmesh'" in text
     assert fake_systemd_machine.commands_run[-1].endswith(" enable certmesh.service")
     assert "certmesh init" in done.out
 

@@ -50,7 +50,7 @@ class Primary:
 
     def list_disk_warnings(self):
         checks = self.ask("doctor")["findings"]
-        return [one for one in checks if one["name"] == "disk" and "backup" in one["detail"]]
+        return [one for one in checks if one["check"] == "disk" and "backup" in one["detail"]]
 
 
 @pytest.fixture
