@@ -1,10 +1,12 @@
 """A broker finds the restart note when it is being restarted, and at no other stop."""
 
+import runpy
+
 import pytest
 
 from broker.cli.commands.node import up
 from broker.cli.context import CLIContext
-from broker.cli.service import control, upgrade
+from broker.cli.service import control
 from broker.clock import boottime_ms
 from broker.errors import InternalError
 from broker.runtime import restart_note
@@ -18,8 +20,11 @@ def ctx(tmp_path_factory: pytest.TempPathFactory) -> CLIContext:
     return CLIContext(home_option=str(home))
 
 
-def test_package_upgrade_leaves_a_note_that_counts_once(ctx: CLIContext) -> None:
-    upgrade.announce_restart(ctx.home)
+def test_package_upgrade_leaves_a_note_that_counts_once(
+    ctx: CLIContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.cli.context.SYSTEM_HOME", ctx.home)
+    runpy.run_module("broker.cli.service.upgrade", run_name="__main__")
     assert restart_note.take(ctx.paths)
     assert not restart_note.take(ctx.paths)
 
