@@ -123,12 +123,22 @@ def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundl
     """Make a verified trust bundle the active one, and take the term and primary from it."""
     node = roster.node
     newer_term = body.head.term >= node.term
+    is_rebuilt = _revokes_former_signer(body, node.mesh_view.bundle)
     node.mesh_view.bundle, node.mesh_view.bundle_bytes = body, raw
     if node.mesh_view.newest_bundle is body:
         node.mesh_view.unstored_bundle = None
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
     if newer_term and (listed := bundle.find_primary_endpoint(body)):
-        node.mesh_view.primary = address_search.keep_known_addresses(listed, node.mesh_view.primary)
+        known = None if is_rebuilt else node.mesh_view.primary
+        node.mesh_view.primary = address_search.keep_known_addresses(listed, known)
+
+
+def _revokes_former_signer(
+    body: wire.TrustBundleContents, before: wire.TrustBundleContents | None
+) -> bool:
+    """Return whether the known addresses are those of a machine that a restore has replaced."""
+    holders = before.key_holders if before else ()
+    return any(h.role == "primary" and h.member_id in body.revoked_members for h in holders)
 
 
 @handler(by=Service.GATEWAY)

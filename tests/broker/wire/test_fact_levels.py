@@ -18,6 +18,7 @@ RECORDS = {str(kind.__struct_config__.tag): kind for kind in get_args(AnyFact)}
 IGNORABLE_FIELDS: dict[str, set[str]] = {
     "enrollment.opened": {"reset"},
     "join.refused": {"is_counted"},
+    "mesh.created": {"reporters"},
 }
 """By tag, the unreleased fields that an older standby may ignore. A release pins and empties it."""
 
