@@ -4,6 +4,7 @@ import json
 import subprocess
 import sys
 from contextlib import ExitStack
+from itertools import count
 
 import pytest
 
@@ -30,6 +31,7 @@ class Pair:
 
     def __init__(self, site, prefix=""):
         self.site, self._prefix = site, prefix
+        self._numbers = count()
         self.run("certmesh init home --profile just-me --yes")
         self.run("certmesh config set failover.grace 10m")
         self.run("certmesh up --timeout 3m")
@@ -48,8 +50,13 @@ class Pair:
         return self.ask(f"invite create {host}")["invite"]
 
     def wait_for_standby(self):
+        """Wait until it has replicated a new row, because only then would a stop hand over."""
+        self.invite(f"unused-{next(self._numbers)}")
+
         def is_ready():
-            return "ready" in self.run("certmesh standby list || true").split()
+            primary, standby = self.ask("standby list")["lines"]
+            is_current = (standby["lag"], standby["sequence"]) == (0, primary["sequence"])
+            return standby["state"] == "ready" and is_current
 
         eventually(is_ready, within_s=120)
 
