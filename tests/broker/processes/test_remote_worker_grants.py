@@ -386,8 +386,7 @@ def test_standby_renewal_is_not_leased_to_remote_workers(make_mesh: MakeMesh) ->
     asked = LeaseWork(local=False)
     hosts = []
     for _ in range(4):
-        mesh.clock.advance(1_000)
-        mesh.send_heartbeats(mesh["elm"])
+        mesh.run(1_000)
         lease = send_request_as_curve_client(broker, KEY, asked, LeaseWorkReply, route).lease
         hosts += [lease.item.host] if lease is not None else []
     assert hosts == ["cedar"]
