@@ -71,6 +71,7 @@ class BrokerClient:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self._has_left |= error is not None  # the broker should notice a crash
         self.close()
 
     def close(self) -> None:

@@ -21,6 +21,7 @@ from broker.node.state import NodeState
 from broker.policy.names import make_mesh_internal_domain, make_tls_server_name
 from broker.settings.advertised_addresses import choose_advertised_addresses, split_host_and_port
 from broker.settings.sections import Settings
+from broker.units import BACKDATE_S
 from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
@@ -311,6 +312,8 @@ def _find_member_renewed_after_backup(
         )
     member = node.ledger.member(peer.member_id)
     if member is None or member.state != "active":
+        return None
+    if peer.not_after > caller.now + mesh.policy.leaf_lifetime_s + BACKDATE_S:
         return None
     is_older = peer.not_after <= restored_at + mesh.policy.leaf_lifetime_s
     is_covered = is_older or _is_first_certificate_since(node, member, peer, restored_at)

@@ -6,7 +6,6 @@ from pathlib import Path
 from shlex import quote
 
 from broker.errors import StorageError
-from broker.runtime.paths import Paths
 
 UID_MAP = Path("/proc/self/uid_map")
 
@@ -59,7 +58,7 @@ def _explain_permission_error(path: Path) -> StorageError | None:
 def _find_node_home(path: Path) -> Path | None:
     """Return the node's directory that `path` is in. Any other must not be changed recursively."""
     for directory in path.parents:
-        settings = Paths(home=directory, data=directory, run=directory).settings
+        settings = directory / "certmesh.toml"  # importing `Paths` would slow down `--help`
         # A private directory hides its settings file, which is the first that a command reads.
         if os.path.exists(directory if path == settings else settings):  # noqa: PTH110 (see above)
             return directory

@@ -201,6 +201,9 @@ def _describe_replaced_kit(
 def _describe_settings_conflict(
     subject: str, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText:
+    if subject == "reporters":
+        summary = f"reporters are set to {kept.value}, not {lost.value} as on {lost.by}"
+        return summary, ("to see which hosts have the alert targets: certmesh notify reporters",)
     if subject == "copies":
         summary = f"backup copies are set to {kept.value}, not {lost.value} as on {lost.by}"
         return summary, ("to see which hosts have a copy: certmesh backup copies",)

@@ -143,6 +143,12 @@ def _convert_backup_copies_record(
     return (merge.LastWriterWinsWrite(stamp, "settings copies", fact.choice),)
 
 
+def _convert_reporters_record(
+    stamp: LogicalTimestamp, fact: facts.ReportersSet
+) -> tuple[merge.Entry, ...]:
+    return (merge.LastWriterWinsWrite(stamp, "settings reporters", fact.mode),)
+
+
 def _convert_login_record(
     stamp: LogicalTimestamp, fact: facts.LoginConfigured | facts.LoginDisabled
 ) -> tuple[merge.Entry, ...]:
@@ -262,6 +268,7 @@ _CONVERTERS: dict[type, Callable[[LogicalTimestamp, Any], tuple[merge.Entry, ...
     facts.PolicyChanged: _convert_policy_changed_record,
     facts.TOTPRotated: _convert_totp_rotated_record,
     facts.BackupCopiesSet: _convert_backup_copies_record,
+    facts.ReportersSet: _convert_reporters_record,
     facts.SettingsShared: _convert_settings_shared_record,
     facts.LoginConfigured: _convert_login_record,
     facts.LoginDisabled: _convert_login_record,

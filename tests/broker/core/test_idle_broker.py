@@ -129,10 +129,10 @@ def test_revocation_waits_for_members_whose_last_seen_time_was_lost(make_mesh: M
     assert "birch" not in list_hosts_to_wait_for()
 
 
-def test_last_tick_file_is_written_only_by_a_primary_that_has_a_standby(
+def test_last_tick_file_is_written_only_by_a_primary_that_has_other_hosts(
     make_mesh: MakeMesh,
 ) -> None:
-    mesh = make_mesh("birch", "cedar")
+    mesh = make_mesh()
 
     def list_recording_hosts() -> list[str]:
         mesh.run(3000)
@@ -143,6 +143,8 @@ def test_last_tick_file_is_written_only_by_a_primary_that_has_a_standby(
         ]
 
     assert list_recording_hosts() == []
+    mesh.join("birch", 2)
+    assert list_recording_hosts() == ["atlas"]
     mesh.nominate_standby("birch")
     assert list_recording_hosts() == ["atlas"]
 

@@ -28,11 +28,11 @@ SETTLE_MS = 150_000
 
 
 @pytest.fixture
-def open_mesh(tmp_path):
+def open_mesh(home):
     meshes = []
 
     def open_(*hosts, standby=""):
-        mesh = RebuiltMesh.open(tmp_path, clock, *hosts)
+        mesh = RebuiltMesh.open(home, clock, *hosts)
         meshes.append(mesh)
         mesh.run(1_000)
         if standby:

@@ -21,6 +21,7 @@ from broker.errors import (
     WithheldError,
 )
 from broker.failover import post_restore
+from broker.failover.post_restore import RESTORE_TERM_STEP
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.ledger.ledger import Ledger
 from broker.node import presence
@@ -113,7 +114,7 @@ def test_backup_and_recovery_kit_are_enough_to_restore_the_mesh_on_a_new_machine
     run_until_restored_node_is_primary(mesh, atlas)
     ledger = atlas.broker.ledger
     assert atlas.broker.subsystems.authority.keys.state == "unlocked"
-    assert ledger.term == 2
+    assert ledger.term == 1 + RESTORE_TERM_STEP
     assert ledger.incarnation != incarnation
     assert ledger.verify_chain()[2] is None
     assert ledger.find_corrupt_derived_tables() == ()
@@ -235,7 +236,7 @@ def test_restart_repairs_membership_file_left_with_pre_restore_identity(
     write_membership(atlas.broker.paths, replace(now, member_id=before))
     atlas.restart()
     assert read_membership(atlas.broker.paths) == now
-    assert mesh.is_active_primary(atlas)
+    mesh.run(2_000, until=lambda: mesh.is_active_primary(atlas))
 
 
 @pytest.mark.long

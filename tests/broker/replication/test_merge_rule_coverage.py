@@ -7,7 +7,8 @@ RESOLVED_ELSEWHERE = {
     "both sides' records are kept": """
         invite.created invite.reusable_created approval.pending token.created worker.enrolled
         ssh.authority_published ssh.host_certified ssh.user_certified ssh.host_keys_proven
-        login.registered login.used acme.ordered request.forwarded merge.adopted merge.reviewed""",
+        login.registered login.used acme.ordered request.forwarded merge.adopted merge.reviewed
+        join.refused notify.targets_lent""",
     "taking access away wins": """
         certificate.revoked guest.revoked token.revoked worker.revoked worker.bound ssh.revoked
         ssh.label_revoked login.blocked login.unblocked acme.authorized acme.refused""",

@@ -21,7 +21,7 @@ from tests.support.ports import reserve_ports
 from tests.system.faults.skew.patched_releases import export_release
 
 pytestmark = [pytest.mark.long, pytest.mark.faults, pytest.mark.mesh, pytest.mark.timeout(900)]
-RELEASE_WITHOUT_REPORTS, LAST_RELEASE = "5d16d45", "fec897e"
+RELEASE_WITHOUT_REPORTS, LAST_RELEASE = "5d16d45", "4bd7888"
 RELEASE_WITHOUT_SHARING = "72c9a09"
 FIRST_PORT, WAIT_S = reserve_ports(), 120
 CHANGES = (
@@ -70,7 +70,7 @@ def list_gaps(runner: RunbookRunner) -> dict[str, str]:
 
 
 @pytest.mark.journey
-@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, LAST_RELEASE])
+@pytest.mark.parametrize("commit", [RELEASE_WITHOUT_REPORTS, "fec897e", LAST_RELEASE])
 def test_forwarded_requests_keep_their_released_encoding(tmp_path, commit) -> None:
     """List a new field of such a request in `codec._ADDED_FIELDS`."""
     release = export_release(commit, tmp_path / "release")

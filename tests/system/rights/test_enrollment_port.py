@@ -40,6 +40,7 @@ from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.shared.httpserver.health import HealthHandler
 
 JOIN, POLL, RENEW = "POST /v1/join", "GET /v1/join/{ticket}", "POST /v1/renew-expired"
+OFFER = "POST /v1/bundle"
 LIFETIME_S = 5
 """Long enough to open a connection on a loaded machine."""
 HEALTH = HealthHandler().routes()
@@ -73,6 +74,7 @@ class EnrollmentCallers:
             JOIN: self._send_join_request,
             POLL: self._poll_join_request,
             RENEW: self._renew_expired_certificate,
+            OFFER: self._offer_bundle,
         }
         return special[row](caller) if row in special else self._send(row)
 
@@ -96,6 +98,12 @@ class EnrollmentCallers:
         identity = self.revoked if caller == "invalidated" else self.expiring
         key = generate_private_key() if caller == "anonymous" else identity.key
         return self._send(RENEW, self._make_signed_renewal_body(identity, key))
+
+    def _offer_bundle(self, _caller: str) -> str:
+        """Anyone can fetch a signed bundle, and so offer it."""
+        with self.mesh.open_enrollment_client() as client:
+            bundle = client.ask("GET", "/v1/bundle").body
+        return self._send(OFFER, {"bundle": base64.b64encode(bundle).decode()})
 
     def _make_signed_renewal_body(
         self, identity: ClientIdentity, key: ec.EllipticCurvePrivateKey

@@ -446,6 +446,7 @@ PUBLIC = {
 WITH_BODY_CREDENTIAL = {
     ("openapi-enroll.json", "POST", "/v1/join"),
     ("openapi-enroll.json", "POST", "/v1/renew-expired"),
+    ("openapi-enroll.json", "POST", "/v1/bundle"),
 }
 """Routes whose credential is in the request body and is checked by the broker."""
 

@@ -20,7 +20,7 @@ NO_REPORTER = "nobody would report it if the CA's machine failed"
 @click.argument("mode", required=False, type=click.Choice(("auto", "off")))
 @pass_session
 def reporters(ctx: CLIContext, *, mode: ReportersMode | None) -> None:
-    """Show or choose whether members report the CA's failure.
+    """Show or choose whether other hosts report the CA's failure.
 
     With `auto`, a primary without a standby gives the alert targets, with their secrets, to up to
     two hosts that are usually on. They send an alert when the CA has been unreachable for ten

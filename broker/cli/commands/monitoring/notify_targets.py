@@ -76,7 +76,7 @@ def add(
 
     There is one target of each kind. On a key holder, it applies to every key holder, so that
     alerts continue after a failover. Its URL and secret are encrypted in the journal. Without a
-    standby, up to two members get them too; see `certmesh notify reporters --help`.
+    standby, up to two other hosts get them too; see `certmesh notify reporters --help`.
     """
     if getattr(ctx.settings.notify, kind) not in ("", url) and not replace:
         raise ConflictError(f"a different {kind} target exists", hint="add --replace to replace it")
