@@ -4,6 +4,7 @@ import os
 import pwd
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from broker.cli.commands.guests.output import (
     resolve_output_paths,
     write_certificate_output_files,
 )
+from broker.cli.commands.recovery import backup_diff
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
 from broker.cli.terminal import user_input
 from broker.cli.user_files import (
@@ -23,6 +25,7 @@ from broker.cli.user_files import (
 )
 from broker.errors import BackupRejectedError, ConflictError, StorageError
 from broker.wire.backup import FILE_MAGIC
+from tests.support.cli import sample_views
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 NODE = 12345
@@ -71,6 +74,16 @@ def test_input_file_of_sudo_user_or_root_is_readable(
         assert copy.stat().st_uid == NODE
     assert not copy.exists()
     assert os.geteuid() == NODE == node_home_under_sudo.stat().st_uid
+
+
+def test_drill_finds_the_disk_of_a_backup_in_a_private_directory(
+    private_dirs, node_home_under_sudo, monkeypatch
+):
+    ctx, atlas = Mock(paths=Mock(data=node_home_under_sudo)), Mock(host="atlas")
+    ctx.create_api_client().get.return_value = sample_views.status(standbys=())
+    monkeypatch.setattr(backup_diff, "load_own_membership", lambda _: atlas)
+    for directory in private_dirs.values():
+        assert backup_diff.check_other_disks(ctx, directory / "backup", atlas).state == "warn"
 
 
 @pytest.mark.usefixtures("private_dirs", "node_home_under_sudo")

@@ -10,6 +10,7 @@ from pathlib import Path
 from broker.cli.commands.members.table import MemberQuery, fetch_members
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.display import backup_copies, standby_text
 from broker.errors import MeshError
 from broker.text import abbreviate_list
@@ -82,7 +83,7 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
         return DrillCheckResult(name, "ok", backup_copies.describe(copies, view.now))
     if any(line.state == "ready" for line in standby_text.list_standbys(view.standbys)):
         return DrillCheckResult(name, "ok", "another key holder has the CA too")
-    if file.stat().st_dev != ctx.paths.data.stat().st_dev:
+    if _get_device(file) != ctx.paths.data.stat().st_dev:
         return DrillCheckResult(name, "ok", "this file is on another file system than the CA")
     if backup_copies.has_usable(copies):
         detail = f"every copy is long out of date. {backup_copies.describe(copies, view.now)}"
@@ -94,3 +95,9 @@ def check_other_disks(ctx: CLIContext, file: Path, backup: RestoreResult) -> Dri
     command = "backup copies" if copies and copies.mode != "off" else "backup copies auto"
     hint = f"test a backup on other storage, or let members keep one: {ctx.format_command(command)}"
     return DrillCheckResult(name, "warn", detail, hint)
+
+
+def _get_device(file: Path) -> int:
+    """Ask about the directory, because on an overlay a file can have another device number."""
+    with run_as_root_if_started_as_root():  # the node's user may not be allowed to enter it
+        return file.resolve().parent.stat().st_dev
