@@ -31,7 +31,7 @@ from broker.backup import copy_download, copy_status, keeper
 from broker.backup import handlers as backup_requests
 from broker.core.handler import BoundHandler, collect_declared_handlers
 from broker.enrollment import approvals, invites, join, tokens
-from broker.failover import probes, promotion, replacement_poll
+from broker.failover import probes, promotion
 from broker.guests import dashboard_access, service_certs
 from broker.guests import download as guest_downloads
 from broker.guests import handlers as guest_requests
@@ -85,7 +85,6 @@ HANDLERS = collect_declared_handlers(
     unlock,
     promotion,
     probes,
-    replacement_poll,
     forwarding,
     changes,
     journal,

@@ -113,12 +113,11 @@ def handle_key_holder_probe(
 def _learn_of_restored_primary(
     failover: FailoverState, batch: Batch, caller: Caller, request: wire.KeyHolderProbe
 ) -> None:
-    """Take note of a caller that may be a restored primary, which has a new identity.
+    """Accept the CA's signed heartbeats from a primary that the shared database does not know.
 
-    A standby on the old database never learns that identity, so it accepts the signed heartbeats.
+    A restored primary has a new identity, which a standby on the old database never learns.
     """
-    node, claim, peer = failover.node, request.claim, request.peer
-    address_search.record_lead(failover, peer.host, (peer.address,), by=peer.host)
+    node, claim = failover.node, request.claim
     if failover.ledger.is_shared and claim.serving and claim.term >= node.term:
         observation = verify_peer_heartbeats_and_journal_head(
             failover, caller.now_ms, request.peer.host, request.gossip

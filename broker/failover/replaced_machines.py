@@ -85,6 +85,8 @@ def record_answer(
     now_ms: Millis,
 ) -> None:
     """Record that a replaced machine is running, and whether its bundle shows that it stopped."""
+    if all(row.member_id != answer.member_id for row in list_replaced(failover.ledger)):
+        return
     has_stopped = is_member_revoked(answer.member_id, body, RememberedRevocations())
     failover.sightings[answer.member_id] = Sighting(answer.address, now_ms, has_stopped)
 
@@ -103,8 +105,9 @@ def iter_problems(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
             f"the old {row.host}, which a restore replaced, is running at {sighting.address}; "
             f"it {state}",
             Action(
-                advice=f"switch it off, or erase its keys by running this at {sighting.address} "
-                "and not here: certmesh ca destroy"
+                "certmesh ca destroy",
+                sighting.address,
+                "switch it off, or erase its keys there, and not here",
             ),
             sighting.address,
         )

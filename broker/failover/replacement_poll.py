@@ -6,7 +6,7 @@ probe each other. They meet in two ways, both on the enrollment port:
 - A key holder asks the members that do not call it for their trust bundles, because they may
   follow a restored CA. A primary that was away does so before it serves again.
 - The two machines exchange their bundles. This also works if every member still follows the old
-  machine, or if there is none.
+  machine, or if there is none. The restored CA introduces itself to a standby in the same way.
 
 `broker.failover.fencing` has what the old machine does then, and
 `broker.failover.replaced_machines` what the restored CA does.
@@ -19,7 +19,6 @@ from broker.authority.bundle import get_or_sign_trust_bundle
 from broker.authority.trust import verify_trust_bundle_from_peer
 from broker.core.batch import Batch
 from broker.core.caller import Caller
-from broker.core.handler import handler
 from broker.core.logic.lockout import get_source_lockout_key
 from broker.core.logic.write_limits import RateQuota
 from broker.election.phases import Phase
@@ -37,9 +36,8 @@ from broker.wire.backup import (
 )
 from broker.wire.events import RosterSyncRequested
 from broker.wire.facts_failover import THEFT_RULE
-from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
-from broker.wire.roster import TrustBundleContents, TrustBundleReply
+from broker.wire.roster import TrustBundleContents
 
 FAST_PERIOD_MS, SLOW_PERIOD_MS = 10_000, 60_000
 BOOTING_MS = 300_000
@@ -72,7 +70,11 @@ def plan(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
     contacts = node.election.contacts.list_recently_contacted_hosts(now_ms)
     if node.hold_reason() or failover.overruled or _follows_key_holder(node, contacts):
         return
-    machines = _list_successors(node) or replaced_machines.list_queries(failover)
+    machines = [
+        *_list_successors(node),
+        *replaced_machines.list_queries(failover),
+        *_list_rejecting_standbys(node),
+    ]
     members = _list_silent_members(node, contacts)
     if _is_routine(failover, contacts, now_ms, has_machines=bool(machines)):
         poll.next_ms = Millis(now_ms + SLOW_PERIOD_MS)
@@ -128,6 +130,15 @@ def _list_successors(node: NodeState) -> list[PostRestoreMemberToQuery]:
     return [_build_query(holder.endpoint, holder.member_id) for holder in holders]
 
 
+def _list_rejecting_standbys(node: NodeState) -> list[PostRestoreMemberToQuery]:
+    """On a restored CA, return the standbys that turn it away, as they do not know its identity."""
+    if not node.is_active_primary or node.restored_at() is None:
+        return []
+    rejecting = {probe.host for probe in node.mesh_view.probe_results if probe.refusal}
+    holders = (h for h in node.list_other_ca_key_holders() if h.endpoint.host in rejecting)
+    return [_build_query(holder.endpoint, holder.member_id) for holder in holders]
+
+
 def _build_query(endpoint: NodeEndpoint, member_id: str = "") -> PostRestoreMemberToQuery:
     return PostRestoreMemberToQuery(
         endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name, member_id
@@ -172,28 +183,35 @@ def record_answer(
     return True
 
 
-@handler(by=Service.GATEWAY)
-def exchange_trust_bundles(
+def record_offer(
     failover: FailoverState, batch: Batch, caller: Caller, request: OfferTrustBundle
-) -> TrustBundleReply:
-    """Take note of another machine's signed trust bundle, and return this node's.
+) -> bool:
+    """Take note of another machine's trust bundle, and return whether to install it.
 
     Raises:
         BundleRejectedError: The bundle is not signed by this mesh's CA.
         ThrottledError: Too many bundles were offered.
     """
     node = failover.node
-    if node.role in {"primary", "standby"} and not node.hold_reason():
-        _take_from_quota(failover, caller, request.source)
-        body = verify_trust_bundle_from_peer(failover.authority, request.bundle, caller.now)
-        if not _could_be_forged(node):
-            bundle = (request.bundle, body)
-            fencing.record_bundle(failover, batch, body.head.primary, bundle, caller.now_ms)
-        replaced_machines.record_leads(failover, body, request.source)
-    raw, served = fencing.get_bundle_to_serve(failover, batch, caller.now)
-    if served is None:
-        return TrustBundleReply(b"", 0, node.term)
-    return TrustBundleReply(raw, served.bundle_sequence, served.head.term)
+    if node.role not in {"primary", "standby"} or node.hold_reason():
+        return False
+    _take_from_quota(failover, caller, request.source)
+    body = verify_trust_bundle_from_peer(failover.authority, request.bundle, caller.now)
+    replaced_machines.record_leads(failover, body, request.source)
+    if _could_be_forged(node):
+        return False
+    fencing.record_bundle(failover, batch, body.head.primary, (request.bundle, body), caller.now_ms)
+    return _introduces_restored_primary(node, body)
+
+
+def _introduces_restored_primary(node: NodeState, body: TrustBundleContents) -> bool:
+    """Return whether a later bundle keeps this node as a key holder, beside an unknown one."""
+    assert node.membership is not None
+    own_id, installed = node.membership.member_id, node.mesh_view.bundle
+    if node.ledger.is_shared or body.head.term <= (installed.head.term if installed else 0):
+        return False
+    is_listed = any(holder.member_id == own_id for holder in body.key_holders)
+    return is_listed and any(node.ledger.member(h.member_id) is None for h in body.key_holders)
 
 
 def _take_from_quota(failover: FailoverState, caller: Caller, source: str) -> None:

@@ -50,6 +50,7 @@ from broker.wire.deployments import Deployment
 from broker.wire.failover import get_state_code
 from broker.wire.node import OutageToleranceView
 from broker.wire.problems import Action, HealthProblem, Problem, ProblemCode, build_problem
+from broker.wire.reasons import Reason
 from broker.wire.watchdog import SupervisedProcessEntry
 
 UNKNOWN_HOSTS_SHOWN = 4
@@ -163,16 +164,18 @@ def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     if reason := node.get_membership_rejection_reason():
         assert node.membership is not None
         rejection = node.get_membership_rejection()
-        if node.fenced_by:
-            reason += (
-                ". Its servers may admit clients that were revoked since. If no key holder is "
-                "left, restore a backup on a new machine"
-            )
         rejoin = format_rejoin_hint(node.host, node.membership.member_id, *rejection)
+        advice = f"to rejoin: {rejoin}"
+        if node.fenced_by:
+            reason += ". Its servers may admit clients that were revoked since"
+        if node.is_proven_revoked and rejection.reason == Reason.MEMBER_NAME_TAKEN:
+            advice = f"erase the CA key that it still has: certmesh ca destroy; or {advice}"
+        elif node.fenced_by:
+            reason += ". If no key holder is left, restore a backup on a new machine"
         yield build_problem(
             ProblemCode.NODE_REMOVED,
             f"this host is {describe_rejection(rejection.reason)}: {reason}",
-            Action(advice=f"to rejoin: {rejoin}"),
+            Action(advice=advice),
         )
     if health.core.storage is not None:
         yield roles.describe_storage_failure(health, health.core.storage)

@@ -457,6 +457,8 @@ class NodeState(Subsystem):
         return self.get_membership_rejection().detail
 
     def get_membership_rejection(self) -> Rejection:
+        if self.is_proven_revoked:
+            return self.fence.rejection
         rejections, leader = self.mesh_view.rejected_by, self.get_remote_primary_endpoint()
         remembered = self.fence.rejection if self.fenced_by else Rejection()
         # If the primary is gone, another key holder may have been restored in its place.

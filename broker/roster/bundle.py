@@ -7,7 +7,7 @@ from broker.core.caller import Caller
 from broker.core.handler import handler
 from broker.election.inputs import PeerObservation
 from broker.errors import BundleRejectedError, BusyError, NoMeshError
-from broker.failover import address_search, fencing, member_queries
+from broker.failover import address_search, fencing, member_queries, replacement_poll
 from broker.failover.logic import POLL_RETRY_MS
 from broker.failover.takeover import feed_peer_message_to_election
 from broker.node.peer_auth import authorize_bundle_reader, get_primary_endpoint, reject_revoked_peer
@@ -16,6 +16,7 @@ from broker.pki.chain import is_newer_certificate
 from broker.roster.state import RosterState
 from broker.wire import enrollment
 from broker.wire import roster as wire
+from broker.wire.backup import OfferTrustBundle
 from broker.wire.events import BundleChanged, RoleChanged
 from broker.wire.ids import Service
 from broker.wire.signed_statements import SignedStatementGossip
@@ -53,6 +54,17 @@ def get_trust_bundle_if_newer(
         return wire.TrustBundleReply(b"", 0, node.term)
     newer = (body.head.term, body.bundle_sequence) > (request.after_term, request.after)
     return wire.TrustBundleReply(raw if newer else b"", body.bundle_sequence, body.head.term)
+
+
+@handler(by=Service.GATEWAY)
+def exchange_trust_bundles(
+    roster: RosterState, batch: Batch, caller: Caller, request: OfferTrustBundle
+) -> wire.TrustBundleReply:
+    """Take another machine's signed bundle, and return this node's; see `replacement_poll`."""
+    if replacement_poll.record_offer(roster.failover, batch, caller, request):
+        install = wire.InstallTrustBundle(request.bundle, roster.node.host)
+        verify_and_install_trust_bundle(roster, batch, caller, install)
+    return get_trust_bundle_if_newer(roster, batch, caller, wire.GetTrustBundle())
 
 
 @handler(by=Service.ROSTER_SYNC)

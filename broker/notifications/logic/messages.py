@@ -116,7 +116,8 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             summary="{host} is now the primary",
             many="the primary changed {count} times",
             impact="Certificates stay valid, and hosts renew with the new primary.",
-            hint="on {host}: certmesh status; a former primary rejoins as a standby when it starts",
+            hint="on {host}: certmesh status; unless a restore has replaced it, the former primary "
+            "rejoins as a standby when it starts",
         ),
         "approval.pending": AlertText(
             severity="info",
@@ -199,7 +200,7 @@ TEXTS: Mapping[NoticeEvent, AlertText] = MappingProxyType(
             severity="warning",
             summary="{detail}",
             many="{count} problems need attention",
-            impact="It has lasted too long to be a restart or other routine work.",
+            impact="It does not look like a restart or other routine work.",
             hint="certmesh status",
         ),
         "problem.resolved": AlertText(

@@ -20,6 +20,7 @@ from broker.wire.roster import (
     WhoAmIAnswer,
 )
 from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.guest_helpers import get_guest
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.mesh.rebuilt_mesh import NEW_ADDRESS, OLD, RebuiltMesh
@@ -201,6 +202,29 @@ def test_rebuilt_ca_overtakes_an_old_image_that_began_a_term_of_its_own(open_mes
 
     mesh.boot("atlas")
     mesh.run(30_000, until=lambda: mesh.follows("birch", "atlas") and is_fenced(mesh))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("knows_of_restore", [False, True])
+def test_standby_that_took_over_from_the_old_machine_returns_its_rows(open_mesh, knows_of_restore):
+    """It may have learned from a member that the old machine is revoked, but not of the new one."""
+    mesh = open_mesh("birch", "cedar", standby="birch")
+    birch, new = mesh["birch"], rebuild(mesh, "birch", "cedar")
+    new.down = True
+    mesh.boot("birch")
+    mesh.boot("cedar")
+    mesh.run(15_000, until=lambda: mesh.is_active_primary(birch))
+    make_device(birch, "tv")
+    if knows_of_restore:
+        birch.ask(Service.CONSOLE, RevokeMember("atlas", "lost", "ann"), RevocationAnswer)
+
+    mesh.boot("atlas")
+    mesh.run(30_000, until=lambda: birch.role == "standby" and mesh.follows("cedar", "atlas"))
+    mesh.run(10_000, until=lambda: birch.broker.ledger.head == new.broker.ledger.head)
+    mesh.run(3_000)
+    assert mesh.primary() is new
+    assert get_guest(new, "tv")
+    assert not list_problems(new, ProblemCode.RESTORE_OLD_MACHINE)
 
 
 def test_rebuilt_ca_accepts_the_one_certificate_that_a_member_got_from_the_old_machine(open_mesh):
