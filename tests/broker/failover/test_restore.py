@@ -302,6 +302,7 @@ def test_post_restore_poll_restarts_after_broker_crash(make_mesh: MakeMesh) -> N
     atlas.ticks = type(atlas.ticks)(atlas.broker.subsystems)
     assert not mesh.is_active_primary(atlas)
     run_until_restored_node_is_primary(mesh, atlas)
+    mesh.run(2_000)
     atlas.broker.crash()
     assert atlas.broker.subsystems.node.is_active_primary
     assert get_journal_event_names(mesh, "atlas").count("backup.restored") == 1
@@ -371,9 +372,9 @@ def test_members_follow_restored_primary_into_new_term(make_mesh: MakeMesh) -> N
     mesh._issue_first_primary_certificate(atlas)
     mesh.run(5_000)
     cedar = mesh["cedar"].broker.subsystems.node
-    assert cedar.term == 2
+    assert cedar.term == 1 + RESTORE_TERM_STEP
     assert cedar.mesh_view.bundle is not None
-    assert cedar.mesh_view.bundle.head.term == 2
+    assert cedar.mesh_view.bundle.head.term == cedar.term
     assert mesh["dill"].peer.serial in cedar.mesh_view.bundle.revoked_serials
 
 
@@ -438,7 +439,7 @@ def test_restored_node_needs_forced_promotion_when_a_newer_primary_does_not_answ
         atlas.ask(Service.CONSOLE, PromoteNode("ann", False, False), PromotionAnswer)
     atlas.ask(Service.CONSOLE, PromoteNode("ann", True, False), PromotionAnswer)
     assert mesh.is_active_primary(atlas)
-    assert atlas.broker.ledger.term == 3
+    assert atlas.broker.ledger.term == 2 + RESTORE_TERM_STEP
     # No member has called yet, but the operator has confirmed that the other primary is gone.
     grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "atlas", "ann")
     assert atlas.ask(Service.CONSOLE, grant, GuestView).guest.owner == "atlas"
