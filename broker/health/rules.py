@@ -150,7 +150,7 @@ RULES: Mapping[str, Rule] = {
         "warning", "holders", After(7 * DAY_S), "certmesh ca install FILE"
     ),
     Code.ENROLLMENT_WRONG_CODES: Rule(
-        "warning", "mesh", After(0), "certmesh enrollment open --reset"
+        "warning", "mesh", After(60), "certmesh enrollment open --reset"
     ),
     Code.GUEST_EXPIRED: Rule("warning", "mesh", "guest.expiring", "certmesh device show {subject}"),
     Code.GUEST_EXPIRING: Rule(

@@ -108,7 +108,8 @@ def test_one_alert_is_sent_however_long_the_guessing_lasts(home):
     with notification_helpers.mesh_with_notifications(home, backup={"every": "0s"}) as mesh:
         for _ in range(3):
             guess(mesh["atlas"], LIMIT)
-            mesh.run(20_000)
+            mesh.run(8_000)
+            notification_helpers.let_time_pass(mesh, 60)
             sent = notification_helpers.list_notifications(mesh["atlas"])
             assert [one.event for one in sent if "wrong codes" in one.summary] == ["problem.raised"]
             mesh["atlas"].restart()
