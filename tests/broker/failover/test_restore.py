@@ -254,7 +254,8 @@ def test_member_that_joined_and_was_revoked_after_backup_stays_revoked(make_mesh
     atlas.ask(Service.GATEWAY, GetTrustBundle(), TrustBundleReply)
     signed = atlas.broker.subsystems.node.mesh_view.bundle
     assert signed is not None
-    assert (signed.head.term, unknown_peer.serial in signed.revoked_serials) == (2, True)
+    assert signed.head.term == 1 + RESTORE_TERM_STEP
+    assert unknown_peer.serial in signed.revoked_serials
     atlas.broker.crash()
     assert atlas.broker.ledger.is_serial_individually_revoked(unknown_peer.serial)
 
@@ -302,6 +303,7 @@ def test_post_restore_poll_restarts_after_broker_crash(make_mesh: MakeMesh) -> N
     atlas.ticks = type(atlas.ticks)(atlas.broker.subsystems)
     assert not mesh.is_active_primary(atlas)
     run_until_restored_node_is_primary(mesh, atlas)
+    atlas.broker.paths.broker_runtime_dir.mkdir(parents=True, exist_ok=True)
     mesh.run(2_000)
     atlas.broker.crash()
     assert atlas.broker.subsystems.node.is_active_primary
@@ -605,7 +607,8 @@ def test_member_reporting_a_journal_entry_lost_in_a_restore_raises_no_tampering_
     lost = JournalHeadPosition(1, rows + 3, "ab" * 32, "atlas", UnixSeconds(0))
     assert restored.was_head_lost_in_restore(lost)
     assert not restored.was_head_lost_in_restore(msgspec.structs.replace(lost, sequence=2))
-    assert not restored.was_head_lost_in_restore(msgspec.structs.replace(lost, term=2))
+    later = msgspec.structs.replace(lost, term=atlas.broker.ledger.term)
+    assert not restored.was_head_lost_in_restore(later)
     mesh._issue_first_primary_certificate(atlas)
     mesh.run(20_000)
     assert "audit.broken" not in get_journal_event_names(mesh, "atlas")
