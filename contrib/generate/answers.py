@@ -394,6 +394,7 @@ ANSWERS: dict[str, Shape] = {
         {
             "totp_uri": make_optional_field_type(str),
             "totp_key": make_optional_field_type(str),
+            "wrong_codes": make_optional_field_type(int),
             "open": make_optional_field_type(bool),
         }
         | {"approval": make_optional_field_type(bool), "ttl_s": make_optional_field_type(int)},
