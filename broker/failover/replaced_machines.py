@@ -7,6 +7,7 @@ which the old machine's key is worthless.
 
 from collections.abc import Iterator
 
+from broker.clock import wall_clock_s
 from broker.failover.state import FailoverState, Sighting
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MemberRow
@@ -20,6 +21,7 @@ from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.roster import TrustBundleContents
 
 MACHINES_MAX = 4
+MEMBERS_SCANNED_MAX = 200
 SIGHTING_LASTS_MS = 150_000
 """Two slow rounds of the poll, and some slack."""
 
@@ -81,14 +83,27 @@ def record_leads(failover: FailoverState, body: TrustBundleContents, sender: str
 def record_answer(
     failover: FailoverState,
     answer: SubmitBundleFetchedAfterRestore,
-    body: TrustBundleContents,
+    body: TrustBundleContents | None,
     now_ms: Millis,
 ) -> None:
-    """Record that a replaced machine is running, and whether its bundle shows that it stopped."""
+    """Record whether a replaced machine is running, and whether its bundle shows it stopped."""
+    if body is None:
+        seen = failover.sightings.get(answer.member_id)
+        if seen is not None and seen.address == answer.address:
+            del failover.sightings[answer.member_id]
+        return
     if all(row.member_id != answer.member_id for row in list_replaced(failover.ledger)):
         return
     has_stopped = is_member_revoked(answer.member_id, body, RememberedRevocations())
     failover.sightings[answer.member_id] = Sighting(answer.address, now_ms, has_stopped)
+
+
+def _has_joined_again(failover: FailoverState, sighting: Sighting, now_ms: Millis) -> bool:
+    """Return whether a host has enrolled with that address since the sighting."""
+    seen_at = wall_clock_s() - (now_ms - sighting.at_ms) // 1000
+    page = failover.ledger.list_active_members_page("", MEMBERS_SCANNED_MAX)
+    rows = filter(None, (failover.ledger.member(member_id) for member_id, _ in page))
+    return any(r.joined_at >= seen_at and sighting.address in r.endpoint.addresses for r in rows)
 
 
 def iter_problems(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
@@ -97,6 +112,8 @@ def iter_problems(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
         row = failover.ledger.member(member_id)
         if row is None or now_ms - sighting.at_ms > SIGHTING_LASTS_MS:
             continue
+        if _has_joined_again(failover, sighting, now_ms):
+            continue  # the advice to erase it would now lead to the wrong machine
         state = "has stopped signing, but still has the CA key"
         if not sighting.has_stopped:
             state = "may still be signing, and nobody would learn of its revocations"

@@ -157,6 +157,7 @@ def take_round(failover: FailoverState, batch: Batch, caller: Caller) -> PostRes
         due,
         offer if len(offer) <= OFFER_BYTES_MAX else b"",
         is_routine=not failover.node.is_asking_members,
+        expects_silence=True,
     )
 
 
@@ -171,7 +172,7 @@ def record_answer(
     node, poll = failover.node, failover.replacement_poll
     if not answer.member_id and answer.host not in poll.asked:
         return False
-    if body is not None and answer.member_id and not node.fenced_by:
+    if answer.member_id and not node.fenced_by:
         replaced_machines.record_answer(failover, answer, body, caller.now_ms)
     elif body is not None:
         fencing.record_bundle(failover, batch, answer.host, (answer.bundle, body), caller.now_ms)

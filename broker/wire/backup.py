@@ -195,12 +195,14 @@ class PostRestoreBundleQueryPlan(Reply, frozen=True, tag="collect-plan"):
     """The members to query for their latest trust bundle after a restore from backup.
 
     The list is empty if no bundle remains to be fetched. `offer` is this node's signed bundle.
-    Nothing waits for a round that `is_routine`, so other work may cut it short.
+    Nothing waits for a round that `is_routine`, so other work may cut it short. If it
+    `expects_silence`, a host that does not answer is merely switched off.
     """
 
     sources: tuple[PostRestoreMemberToQuery, ...]
     offer: bytes = b""
     is_routine: bool = False
+    expects_silence: bool = False
 
 
 class SubmitBundleFetchedAfterRestore(Request, frozen=True, tag="note-collected"):

@@ -47,7 +47,7 @@ class PostRestoreBundleFetchTask:
         accepted: dict[Query, bool] = {}
 
         def submit(query: Query, answer: bytes | Exception) -> None:
-            accepted[query] = self._submit(ctx, query, answer, is_routine=plan.is_routine)
+            accepted[query] = self._submit(ctx, query, answer, is_quiet=plan.expects_silence)
 
         calls = {
             query: partial(_fetch_trust_bundle, ctx.paths, query, plan.offer)
@@ -67,11 +67,11 @@ class PostRestoreBundleFetchTask:
         )
 
     def _submit(
-        self, ctx: WorkerContext, query: Query, answer: bytes | Exception, *, is_routine: bool
+        self, ctx: WorkerContext, query: Query, answer: bytes | Exception, *, is_quiet: bool
     ) -> bool:
         """Report one host's bundle, empty on failure. Return whether a bundle was accepted."""
         if isinstance(answer, Exception):
-            if not is_routine:
+            if not is_quiet:
                 self._log_failure(query.host, answer)
             answer = b""
         report = backup.SubmitBundleFetchedAfterRestore(

@@ -130,8 +130,19 @@ def test_rebuilt_ca_stops_and_names_the_old_machine_of_a_single_host(open_mesh):
     assert (problem.subject, get_sighting(mesh).has_stopped) == (mesh.get_address(OLD), True)
 
     mesh[OLD].down = True
-    mesh.clock.advance(SETTLE_MS + 1_000)
+    mesh.run(11_000)
+    assert not list_problems(new, ProblemCode.RESTORE_OLD_MACHINE)
+
+
+def test_old_machine_is_no_longer_named_once_a_host_has_joined_from_its_address(open_mesh):
+    mesh = open_mesh()
+    new = rebuild(mesh)
+    mesh.boot(OLD)
+    mesh.run(12_000, until=lambda: is_fenced(mesh))
+    mesh[OLD].down = True
+    mesh.join("dune", 1)
     mesh.run(1_000)
+    assert get_sighting(mesh)
     assert not list_problems(new, ProblemCode.RESTORE_OLD_MACHINE)
 
 

@@ -146,6 +146,18 @@ def test_replaced_machine_is_offered_the_bundle_and_must_have_the_member_id(
     assert answers == {right: expected, wrong: b""}
 
 
+@pytest.mark.parametrize("expects_silence", [False, True])
+def test_silent_host_is_logged_unless_that_is_expected(
+    worker_context, stub_broker, caplog, expects_silence
+):
+    caplog.set_level(logging.DEBUG, "certmesh")
+    gone = PostRestoreMemberToQuery("node-x", ("127.0.0.1",), 1, "node-x.home.internal")
+    plan = PostRestoreBundleQueryPlan((gone,), expects_silence=expects_silence)
+    stub_broker.answers[GetRestorePollPlan] = lambda _: plan
+    PostRestoreBundleFetchTask().run(worker_context)
+    assert bool(get_logged_event_fields(caplog, EventName.ROSTER_REJECTED)) != expects_silence
+
+
 def test_bundle_rejected_by_broker_is_logged_and_polling_continues(
     worker_context: WorkerContext, stub_broker: StubBroker, caplog: pytest.LogCaptureFixture
 ) -> None:

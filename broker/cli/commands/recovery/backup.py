@@ -232,8 +232,8 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
     """Restore a CA host from a backup and the recovery kit.
 
     Never overwrites an existing node. After `certmesh up`, the restored node asks all hosts for
-    changes since the backup before it serves requests. It then replaces the old machine, which
-    stops signing even if it is healthy. To test a backup, use --dry-run.
+    changes since the backup before it serves requests. It then replaces the old machine, even
+    if that is healthy. To test a backup, use --dry-run.
     """
     options, file = pop_node_options(args), Path(args["file"])
     check_not_enrolled(ctx.home)  # before prompting for the secret
@@ -274,7 +274,7 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             "every later change"
         )
     ctx.screen.print_note(
-        f"once you start this node, the old {info.host} stops signing, even if it still works"
+        f"once you start this node, it replaces the old {info.host}, even if that still works"
     )
     question = (
         f"Restore {info.host} of mesh {info.mesh_name} (journal entry {info.sequence}) on "
