@@ -1,5 +1,6 @@
 """Operator requests to list, show, change and revoke guests and to sign their CSRs."""
 
+from cryptography import x509
 from msgspec.structs import replace
 
 from broker.authority import guest_text, lost_history, owners, revocation, unrecorded
@@ -9,6 +10,7 @@ from broker.authority.revocation import (
     record_revocation,
     reject_compromised_key,
 )
+from broker.certfiles.key_types import get_key_type
 from broker.core import dry_run
 from broker.core.batch import Batch
 from broker.core.caller import Caller
@@ -22,7 +24,7 @@ from broker.guests.served import describe_guest_probe_statuses, get_worst_guest_
 from broker.guests.service_requests import cancel_pending
 from broker.guests.state import GuestState
 from broker.ledger.inventory import InventoryRow
-from broker.ledger.rows import ACMEAccountRow, GuestRow
+from broker.ledger.rows import ACMEAccountRow, GuestCertificateRow, GuestRow
 from broker.node import gaps, service_lifetimes
 from broker.node.deployments import save_changed_reports
 from broker.pki.operator_csr import parse_operator_csr
@@ -92,7 +94,12 @@ def get_guest(
         restored_at=gaps.find_open(guests.ledger).restored_at,
         follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
         allows_wildcards=mesh.policy.wildcards,
+        key_type=_read_key_type(certificates[0]) if certificates else "",
     )
+
+
+def _read_key_type(row: GuestCertificateRow) -> str:
+    return get_key_type(x509.load_der_x509_certificate(row.certificate).public_key())
 
 
 def _build_guest_not_found_error(guests: GuestState, label: str) -> NotFoundError:

@@ -143,6 +143,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
 
     `restored_at` is set if the CA was restored, so that certificates may be missing.
     `follows_policy` means that this is a service whose lifetime changes with the policy's.
+    `key_type` is that of the newest certificate, such as `p256` or `rsa2048`.
     """
 
     guest: GuestListEntry
@@ -152,6 +153,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     restored_at: UnixSeconds | None = None
     follows_policy: bool = False
     allows_wildcards: bool = False
+    key_type: Text = ""
 
 
 @endpoint(

@@ -4,7 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
+from broker.certfiles.key_types import get_key_type
 from broker.runtime.exit_codes import Exit
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh import guest_helpers
@@ -47,3 +49,16 @@ def test_cert_add_on_the_primary_grants_the_names_to_this_host(certmesh: Certmes
     certmesh("cert", "add", "wiki", "--name", "wiki.home.arpa", "--yes", "--timeout", "100ms")
     guest = show(certmesh, "wiki")
     assert (guest["owner"], guest["names"]) == ("atlas", ["wiki.home.arpa"])
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_make_keeps_the_key_type_of_a_device_until_another_is_given(certmesh, home):
+    def make(file, *options):
+        result = certmesh("device", "make", "tv", *options, "-o", str(home / file))
+        assert result.status == Exit.OK, result.err
+        return get_key_type(load_pem_private_key((home / file).read_bytes(), None).public_key())
+
+    assert make("1.pem", "--name", "tv.home.arpa", "--key", "rsa2048") == "rsa2048"
+    assert make("2.pem") == "rsa2048"
+    assert make("3.pem", "--key", "p384") == "p384"
+    assert make("4.pem") == "p384"

@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.serialization import pkcs12
 
 from broker.certfiles.certificate_formats import build_csr, generate_key
 from broker.certfiles.loader import load_pki_file
+from broker.errors import NotFoundError
 from broker.pki.csr import parse_csr
 from broker.runtime.exit_codes import Exit
 from broker.wire.enrollment import IssuedCertificateChain
@@ -27,6 +28,7 @@ def directory(console: FakeConsole, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     leaf = get_shared_ca_issuer().sign_member_certificate(parse_csr(csr), make_leaf_profile())
     issued = IssuedCertificateChain("01", leaf, ca.issuing, ca.root, BEGAN, ENDS, ENDS)
     reply = GuestCertificateIssued(PRINTER, issued, is_new=True)
+    console.set_error_reply("GET", "/v1/guests/tv", NotFoundError("no device tv"), status=404)
     console.answer("POST", "/v1/guests/tv/certificate", reply)
     monkeypatch.setattr("broker.certfiles.certificate_formats.generate_key", lambda _kind: KEY)
     (tmp_path / "out").mkdir()

@@ -36,7 +36,7 @@ from broker.clock import wall_clock_s
 from broker.display import vocabulary, wildcards
 from broker.display.duration import Duration, format_due_in, format_duration_floor
 from broker.display.formatting import format_rfc3339
-from broker.errors import ConflictError, MeshError
+from broker.errors import ConflictError, MeshError, NotFoundError
 from broker.runtime.exit_codes import Exit
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
@@ -175,7 +175,12 @@ def _request_certificate(
 @click.argument("label", metavar="DEVICE")
 @_name_option
 @_use_option
-@click.option("--key", "kind", type=click.Choice(KEY_TYPES), help="Key type (default: p256).")
+@click.option(
+    "--key",
+    "kind",
+    type=click.Choice(KEY_TYPES),
+    help="Key type (default: that of the device's last certificate, otherwise p256).",
+)
 @click.option(
     "--format",
     "form",
@@ -226,7 +231,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
         if password_file
         else certificate_formats.generate_pkcs12_password()
     )
-    key = certificate_formats.generate_key(kind or "p256")
+    key = certificate_formats.generate_key(kind or _fetch_default_key_type(ctx, label))
     params = IssueGuestCertificate(
         label,
         certificate_formats.build_csr(key, label),
@@ -262,6 +267,14 @@ def make(  # noqa: PLR0913 (one parameter per option)
             "this is the only copy of the private key; delete the file after importing it"
         )
     return add_or_suggest_probes(ctx, label, probes, result.guest.names, result.guest.served)
+
+
+def _fetch_default_key_type(ctx: CLIContext, label: str) -> KeyType:
+    """A device that needed RSA last time still needs it when it is renewed."""
+    previous = ""
+    with suppress(NotFoundError):
+        previous = ctx.create_api_client().call(GetGuest(label)).key_type
+    return next((kind for kind in KEY_TYPES if kind == previous), "p256")
 
 
 def _print_issued_certificate_json(
