@@ -41,6 +41,15 @@ def test_cert_check_reports_stale_if_served_certificate_differs_from_disk(
         assert certmesh("cert", "check", address, "--name", "atlas").status == Exit.OK
 
 
+def test_cert_check_claims_only_what_it_checked(tmp_path, certmesh):
+    write_key_and_certificate(tmp_path / "p", serial=1, from_days=-1, to_days=10)
+    with serve_one_mutual_tls_connection(tmp_path / "p") as address:
+        result = certmesh("cert", "check", address)
+    assert result.status == Exit.OK
+    assert "not expired; its names and issuer were not checked" in result.out
+    assert "ok" not in result.out.split()
+
+
 def test_cert_check_exits_3_for_expired_certificate(tmp_path: Path, certmesh: Certmesh) -> None:
     write_key_and_certificate(tmp_path / "p", serial=1, from_days=-9, to_days=-2)
     with serve_one_mutual_tls_connection(tmp_path / "p") as address:

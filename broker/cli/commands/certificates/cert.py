@@ -290,6 +290,7 @@ def check(ctx: CLIContext, *, endpoint: str, name: str, server_name: str) -> int
             "cert-check", _build_served_certificate_json(served, expected) | {"trouble": problem}
         )
     else:
+        passed = "not expired" if expected is None else "the live certificate, not expired"
         rows = [
             ("serves", served.serial),
             (
@@ -300,7 +301,7 @@ def check(ctx: CLIContext, *, endpoint: str, name: str, server_name: str) -> int
                 ),
             ),
             ("names", ", ".join(served.names) or "-"),
-            ("state", problem or "ok"),
+            ("state", problem or f"{passed}; its names and issuer were not checked"),
         ]
         ctx.screen.print_label_value_pairs(rows)
     return Exit.ATTENTION if problem else Exit.OK
