@@ -5,6 +5,8 @@ from typing import NamedTuple
 
 OMITS_STANDBY = "does not resolve to it"
 """How a standby of any release reports that the CA's name lacks its record. A gap has no code."""
+_DNSMASQ = "dnsmasq, Pi-hole"
+_UNBOUND = "Unbound, OPNsense"
 
 
 class Record(NamedTuple):
@@ -31,14 +33,17 @@ def build_snippets(records: Sequence[Record]) -> dict[str, tuple[str, ...]]:
     """Return the configuration lines for each type of DNS server."""
     return {
         "hosts file": tuple(map(_format_hosts_line, records)),
-        "dnsmasq, Pi-hole": tuple(map(_format_dnsmasq_line, records)),
-        "Unbound, OPNsense": tuple(dict.fromkeys(_iter_unbound_lines(records))),
+        _DNSMASQ: tuple(map(_format_dnsmasq_line, records)),
+        _UNBOUND: tuple(dict.fromkeys(_iter_unbound_lines(records))),
         "zone file": tuple(format_address_record(*record) for record in records),
     }
 
 
 def format_snippets(records: Sequence[Record]) -> str:
+    """Return a section for each type of server that works as a file of its own."""
     snippets = build_snippets(records)
+    snippets[_DNSMASQ] += ("# Pi-hole 6 takes these in its setting misc.dnsmasq_lines",)
+    snippets[_UNBOUND] = ("server:", *snippets[_UNBOUND], *_iter_unbound_cautions(records))
     return "\n\n".join("\n".join((f"# {server}", *lines)) for server, lines in snippets.items())
 
 
@@ -64,3 +69,12 @@ def _iter_unbound_lines(records: Sequence[Record]) -> Iterator[str]:
         elif record.name.endswith(suffixes):
             yield f'local-zone: "{record.name}." transparent'
         yield f'local-data: "{format_address_record(record.domain, record.address)}"'
+
+
+def _iter_unbound_cautions(records: Sequence[Record]) -> Iterator[str]:
+    for wildcard in (record for record in records if record.is_wildcard):
+        domain = wildcard.domain
+        yield f"# Unbound does not start if it already has another name under {domain};"
+        yield "# run unbound-checkconf before you restart it"
+        if any(record.name == domain and record.address != wildcard.address for record in records):
+            yield f"# Unbound cannot tell {domain} from *.{domain}: each name gets both addresses"

@@ -11,7 +11,7 @@ from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.commands.guests import guest
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.node import service_dns
-from broker.display.dns_records import Record, build_snippets
+from broker.display.dns_records import Record, build_snippets, format_snippets
 from broker.errors import NotPrimaryError
 from broker.host import resolver, service_files
 from broker.runtime.exit_codes import Exit
@@ -110,6 +110,22 @@ def test_wildcard_uses_the_syntax_of_each_server():
         'local-zone: "a.apps.lan." transparent',
         'local-data: "a.apps.lan. AAAA fd00::1"',
     )
+
+
+def format_unbound_section(*records):
+    return format_snippets(records).split("\n\n")[2].splitlines()
+
+
+def test_unbound_lines_are_a_whole_file_and_warn_only_of_a_wildcard():
+    assert format_unbound_section(Record(WIKI, HOST))[1:] == [
+        "server:",
+        f'local-data: "{WIKI}. A {HOST}"',
+    ]
+    wildcard = Record("*.apps.lan", HOST)
+    alone = "\n".join(format_unbound_section(wildcard, Record("apps.lan", HOST)))
+    apart = "\n".join(format_unbound_section(wildcard, Record("apps.lan", "192.0.2.99")))
+    assert "unbound-checkconf" in alone
+    assert ("both addresses" in alone, "both addresses" in apart) == (False, True)
 
 
 @pytest.mark.usefixtures("real_mesh")
