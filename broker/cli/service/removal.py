@@ -6,6 +6,7 @@ because the node must not be able to choose commands for root to paste.
 
 import os
 import shlex
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -21,6 +22,9 @@ from broker.runtime.paths import resolve_node_paths
 
 NOTES = Path("/var/lib/certmesh.removed")
 TIMER = Path("/etc/systemd/system/certmesh.timer")
+CHECK_WARNING = (
+    "certmesh: a proxy that asks this host's check refuses every request once certmesh is removed"
+)
 
 
 def describe_reinstall(setup: openssh.SSHSetup | None, *, has_timer: bool) -> str:
@@ -56,13 +60,16 @@ def _format(heading: str, lines: list[str]) -> str:
 
 
 def main() -> None:
-    """Write one note for a reinstallation, and one for a purge."""
+    """Write one note for a reinstallation, and one for a purge. Say what the removal breaks."""
     NOTES.mkdir(mode=0o700, exist_ok=True)
     reinstall = describe_reinstall(openssh.load_ssh_setup(), has_timer=TIMER.exists())
     (NOTES / "reinstall").write_text(reinstall, encoding="utf-8")
     file, keys = SYSTEM_HOME / "certmesh.toml", ""
     with suppress(MeshError):  # there may be no node
-        paths = resolve_node_paths(file, load_valid_part_of_settings(file))
+        settings = load_valid_part_of_settings(file)
+        if settings.listen.check:
+            sys.stderr.write(f"{CHECK_WARNING}\n")
+        paths = resolve_node_paths(file, settings)
         keys = describe_remaining_keys(paths.certificates / SERVICES_DIR)
     roots = ""
     with suppress(MeshError):  # an unreadable store must not cost the note about the keys

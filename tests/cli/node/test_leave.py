@@ -373,14 +373,14 @@ def test_leave_fails_while_broker_holds_ledger_lock(
     assert certmesh("leave").status == Exit.OK
 
 
-def test_question_names_the_services_that_stop_renewing(
+def test_question_names_the_services_that_it_revokes(
     member_node_paths: Paths, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (services := member_node_paths.certificates / SERVICES_DIR).mkdir()
     (services / "wiki.json").write_bytes(msgspec.json.encode(ServiceCertificateConfig("wiki")))
     monkeypatch.setattr("broker.cli.terminal.prompt.ask_yes_no", ask := Mock(return_value=False))
     assert certmesh("leave").status == Exit.FAILED
-    assert "wiki" in ask.call_args.args[1]
+    assert "revokes the certificates of these services: wiki." in ask.call_args.args[1]
 
 
 def test_leave_archives_and_names_the_copy_of_an_unreachable_ca(

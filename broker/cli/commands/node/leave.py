@@ -60,7 +60,7 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
         if services := list_configs(ctx.paths.certificates / SERVICES_DIR):
             labels = ", ".join(service.label for service in services)
-            question = f"Renewal will stop for these services: {labels}. {question}"
+            question = f"This revokes the certificates of these services: {labels}. {question}"
         if ctx.settings.listen.check:
             text = "once this host has left, a proxy that asks its check refuses every request"
             ctx.screen.warn(ProblemCode.CHECK_DISABLED, text)
