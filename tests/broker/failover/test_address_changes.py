@@ -129,14 +129,23 @@ def test_renewal_of_an_expired_certificate_tries_the_announced_address(lan: Addr
     assert ("10.9.0.1",) in [endpoint.addresses for endpoint in endpoints]
 
 
+@pytest.mark.parametrize(
+    ("more_names", "visited", "linked"),
+    [
+        ((), "10.9.0.1", "ca2.home.arpa"),
+        (("ca2.local",), "10.9.0.1", "ca2.local"),
+        (("ca2.local",), "alias.home.arpa", "ca2.home.arpa"),
+    ],
+)
 def test_trust_page_does_not_link_to_a_former_address(
-    lan: AddressedMesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    lan, monkeypatch, more_names, visited, linked
+):
     monkeypatch.setattr(content, "is_local_address", lambda address: address == "10.9.0.1")
-    chain = der_to_pem(sign(lan["atlas"].broker, "ca2", "ca2.home.arpa", "10.1.0.9").leaf).encode()
+    names = ("ca2.home.arpa", *more_names, "10.1.0.9")
+    chain = der_to_pem(sign(lan["atlas"].broker, "ca2", *names).leaf).encode()
     trust = get_ca_certificates_and_crls(lan, "atlas")
     page = content.TrustPageContent(content.TrustPageInputs(trust, "home", (), chain, "", ":7642"))
-    assert b"https://ca2.home.arpa:7642/" in page.get_page("", "10.9.0.1:7647").body
+    assert f"https://{linked}:7642/".encode() in page.get_page("", f"{visited}:7647").body
 
 
 @pytest.mark.parametrize("host", ["birch", "cedar"])

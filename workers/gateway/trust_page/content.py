@@ -105,7 +105,10 @@ class TrustPageContent:
         addresses = advertised_addresses.filter_ip_literals(names)
         # A certificate keeps the address that its host enrolled from, even after the host moves.
         current = filter(is_local_address, addresses)
-        candidates = chain((bound, visited), current, (n for n in names if n not in addresses))
+        dns_names = [name for name in names if name not in addresses]
+        if advertised_addresses.filter_ip_literals((visited,)):  # the visitor may have no DNS
+            dns_names.sort(key=lambda name: not name.endswith(".local"))
+        candidates = chain((bound, visited), current, dns_names)
         host = next((name for name in candidates if name in names and "*" not in name), "")
         return (
             f"https://{advertised_addresses.join_host_port(host, port)}/" if host and port else ""
