@@ -18,6 +18,7 @@ html_css_files = ["site.css"]
 html_static_path = ["static"]
 extensions = [
     "myst_parser",
+    "sphinx.ext.githubpages",  # without its .nojekyll, GitHub Pages drops the styles
     "sphinx_copybutton",
     "contrib.site.sidebar",
     "contrib.site.transcripts",
