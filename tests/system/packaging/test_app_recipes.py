@@ -23,7 +23,8 @@ def machine(tmp_path_factory):
     with application_site.boot(tmp_path_factory.mktemp("site")) as site:
         site.copy_in(Path(__file__).with_name("appliance.py"), "/srv/appliance.py")
         site.shell(f"""
-        echo 127.0.0.1 localhost $(hostname) pve.home.arpa {PUBLIC_NAME} >/etc/hosts
+        echo 127.0.0.1 localhost $(hostname) pve.home.arpa router.home.arpa {PUBLIC_NAME} \
+            >/etc/hosts
         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=factory \
             -addext subjectAltName=DNS:{PUBLIC_NAME} -keyout - >{FACTORY}
         """)
@@ -78,6 +79,7 @@ def test_upload_that_the_appliance_refuses_fails_at_the_probe(site):
     start_appliance(site, "pveproxy", 8006)
     site.grant("pve")
     site.write("/etc/pve-upload.env", "DEPLOY_PROXMOXVE_API_TOKEN_KEY=right\n")
+    site.shell("chmod 600 /etc/pve-upload.env")
     install_wrapper, add, *_ = read_recipe("appliances")
     for block in (install_wrapper, add):
         site.shell(block)
@@ -85,6 +87,37 @@ def test_upload_that_the_appliance_refuses_fails_at_the_probe(site):
     site.write("/etc/pve-upload.env", "DEPLOY_PROXMOXVE_API_TOKEN_KEY=wrong\n")
     assert site.host.run(*MEMBER, "cert", "renew", "pve").returncode == Exit.FAILED
     eventually(lambda: site.get_deployment("pve")["step"] == "probe")
+
+
+def test_upload_over_ssh_needs_the_pinned_host_and_allows_nothing_else(site):
+    debian_host.install_debian_packages(site.host, "openssh-server", "nginx")
+    tls = "listen 443 ssl; ssl_certificate tls.pem; ssl_certificate_key tls.pem;"
+    site.write("/etc/nginx/conf.d/router.conf", f"server {{ {tls} }}\n")
+    site.shell(f"cp {FACTORY} /etc/nginx/tls.pem; systemctl restart nginx ssh")
+    site.grant("router")
+    pin, allow, add = read_recipe("appliances")[2:5]
+    try:
+        site.shell(pin.replace("HOST-KEY", site.shell("cat /etc/ssh/*ed25519_key.pub").strip()))
+        upload_key = site.shell("cat /etc/router-upload/key.pub").strip()
+        site.shell(allow.replace("UPLOAD-KEY", upload_key))
+        site.shell(add)
+        site.wait_until_served("router", 443)
+        serial = site.renew("router")
+        assert site.fetch_serial("router", 443) == serial
+
+        read_key = ("runuser", "-u", "certmesh", "cat", "/etc/router-upload/key")
+        assert "Permission denied" in site.host.run(*read_key).stderr
+        before = site.shell("cat /etc/nginx/tls.pem")
+        ssh = "ssh -i /etc/router-upload/key -o UserKnownHostsFile=/etc/router-upload/known_hosts"
+        site.host.run("sh", "-c", f"echo junk | {ssh} router.home.arpa touch /srv/intruded")
+        assert site.shell("cat /etc/nginx/tls.new; ls /srv | grep intruded || :").strip() == "junk"
+        assert site.shell("cat /etc/nginx/tls.pem") == before
+
+        site.shell(pin.replace("HOST-KEY", upload_key))
+        assert site.host.run(*MEMBER, "cert", "renew", "router").returncode == Exit.FAILED
+        assert site.fetch_serial("router", 443) == serial
+    finally:
+        site.shell("systemctl stop nginx ssh; rm /etc/nginx/conf.d/router.conf")
 
 
 def test_redis_keeps_running_through_a_revocation_and_with_the_command_a_renewal(site):
