@@ -1,5 +1,6 @@
 """Owners, ending a person's access and the revocation report in the dashboard of a real broker."""
 
+import html
 import re
 from collections.abc import Iterator
 from contextlib import closing
@@ -88,6 +89,14 @@ def test_device_gets_an_owner_once(site: PermanentDashboard) -> None:
     fetch(site, admin, "/guests/pixel", 403, person="bob")
     assert "/guests/pixel" in fetch(site, admin, "/access?q=anna")
     assert "/guests/pixel" not in fetch(site, admin, "/access?q=bob")
+
+
+@pytest.mark.parametrize("key_type", ["p256", "rsa2048"])
+def test_renewal_form_selects_the_key_type_of_the_device(site, key_type):
+    admin = site.grant("alice", "admin")
+    fetch(site, admin, "/issue", label="tv", use="client", format="p12", key_type=key_type)
+    (link,) = re.findall(r'href="(/issue\?.*?)"', fetch(site, admin, "/guests/tv"))
+    assert f'value="{key_type}" selected' in fetch(site, admin, html.unescape(link))
 
 
 def test_revocations_lead_to_a_report_that_lists_access_only_for_admins(

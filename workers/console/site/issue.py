@@ -62,6 +62,7 @@ async def _build_issue_page_context(request: HTTPRequest, _broker: BrokerRequest
         form = IssueForm(
             label=request.query.get("label", ""),
             use="client" if request.query.get("use") == "client" else "server",
+            key_type="rsa2048" if request.query.get("key_type", "").startswith("rsa") else "p256",
         )
         way = request.query.get("way") or form.way
     if KEY_MARKER in form.csr:
@@ -200,6 +201,7 @@ ISSUE = DashboardPageSpec(
         StrQueryParameter(name="way", summary="Which form to show.", choices=tuple(WAYS)),
         StrQueryParameter(name="label", summary="The device to fill in."),
         StrQueryParameter(name="use", summary="The use to select."),
+        StrQueryParameter(name="key_type", summary="The key type to select the nearest of."),
     ),
 )
 ISSUED = replace(ISSUE, template="issued.html", compose=_issue, form=IssueForm, retry=ISSUE)
