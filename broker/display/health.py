@@ -67,6 +67,13 @@ def describe_deployment(code: str, entry: Deployment) -> HealthProblem:
     )
 
 
+def is_listed_as_request(view: StatusView, entry: Deployment) -> bool:
+    """Return whether the broker lists a waiting service only as its request for approval."""
+    has_request = any(p.code == ProblemCode.APPROVAL_PENDING for p in view.problems)
+    is_listed = any(entry.warning.startswith(p.text) for p in view.problems)
+    return entry.state == "waiting" and has_request and not is_listed
+
+
 def describe_unknown_mesh(view: StatusView) -> str:
     """Return a caveat if a standby lists all hosts but cannot vouch for them, or else ""."""
     if view.node.role != "standby" or view.scope == "mesh":

@@ -84,7 +84,8 @@ def collect(
 ) -> list[Problem]:
     """Return the warnings of this node and, on a CA node, of its mesh."""
     warnings = [*_node_warnings(health, at), *_iter_process_warnings(health, at)]
-    warnings.extend(services.iter_problems(health.node, overview, at.now))
+    entries = roles.drop_awaiting_approval(health, overview)
+    warnings.extend(services.iter_problems(health.node, entries, at.now))
     if removal.is_removed(health.node):
         return list(removal.iter_relevant(warnings))
     if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover

@@ -15,6 +15,7 @@ from broker.health.state import HealthState
 from broker.replication.standbys import describe_standbys
 from broker.units import Millis
 from broker.wire.approval import SERVICE_METHOD
+from broker.wire.deployments import Deployment
 from broker.wire.failover import StandbyListEntry
 from broker.wire.problems import Action, build_problem
 from broker.wire.problems import ProblemCode as Code
@@ -51,6 +52,22 @@ def iter_problems(health: HealthState, at: Moment) -> Iterator[Finding]:
             notices += _alert_unreachable(health, problem.subject, at)
             notices += _alert_redundancy(health, standby_text.list_standbys(holders))
         yield attach(problem, notices)
+
+
+def drop_awaiting_approval(
+    health: HealthState, entries: Sequence[Deployment]
+) -> Sequence[Deployment]:
+    """Leave out the services that wait only for a request that `iter_problems` reports."""
+    if health.node.role not in {"primary", "standby"} or not any(map(_waits_for_ca, entries)):
+        return entries
+    rows = health.ledger.approvals("pending", APPROVALS_MAX)
+    requested = {(row.source, row.host) for row in rows if row.method == SERVICE_METHOD}
+    return [e for e in entries if not (_waits_for_ca(e) and (e.host, e.name) in requested)]
+
+
+def _waits_for_ca(entry: Deployment) -> bool:
+    """A service that is stopped also waits, but at the step `reload` or `probe`."""
+    return entry.kind == "service" and entry.state == "waiting" and entry.step in {"", "issue"}
 
 
 def _alert_approvals(health: HealthState, at: Moment) -> Iterator[Notice]:

@@ -18,6 +18,7 @@ from broker.cli.terminal.check_output import State
 from broker.clock import wall_clock_s
 from broker.deploy.service import ServiceCertificateConfig, list_configs
 from broker.display.formatting import short_serial
+from broker.display.health import is_listed_as_request
 from broker.errors import MalformedMessageError, PeerUnreachableError
 from broker.host import service_files
 from broker.runtime import process_handle
@@ -95,6 +96,8 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
         return  # the check of the processes reports that
     own_host = node.status.node.host
     for entry in node.status.deployments:
+        if is_listed_as_request(node.status, entry):
+            continue
         if entry.host != own_host:
             yield Finding("deployments", "warn", entry.problem, entry.hint, summary=entry.summary)
         elif entry.kind == "host":

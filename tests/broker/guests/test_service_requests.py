@@ -1,11 +1,13 @@
 """A member asks for the names of its service, and gets them only when an operator approves."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
 
 from broker.certfiles.x509_fields import get_sans
+from broker.cli.doctor.services import check_deployments
 from broker.enrollment.logic import PENDING_PER_SOURCE_MAX
 from broker.errors import (
     ApprovalDeniedError,
@@ -26,6 +28,7 @@ from broker.wire.approval import (
     ListApprovals,
 )
 from broker.wire.base import Ack
+from broker.wire.deployments import DeploymentReport
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
@@ -38,6 +41,7 @@ from broker.wire.guests import (
     ServiceReleased,
 )
 from broker.wire.ids import Service
+from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.roster import RevocationAnswer, RevokeMember
 from broker.wire.work import ApprovalResult, CompleteWork, LeaseWork, LeaseWorkReply
@@ -233,3 +237,35 @@ def test_request_raises_an_alert_and_survives_a_failover(home: Path) -> None:
         mesh.run(60_000)
         decide(mesh, request)
         assert ask(mesh, WIKI) == (WIKI,)
+
+
+def list_problem_codes(mesh: InProcessMesh, report: DeploymentReport) -> list[str]:
+    """Return what the primary lists about requests and services once birch has sent a report."""
+    mesh["birch"].deployments = (report,)
+    mesh["birch"].report_own_certificate()
+    mesh.run(3_000)
+    view = mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView)
+    codes = sorted(p.code for p in view.problems if p.code.startswith(("approval.", "service.")))
+    in_doctor = list(check_deployments(Mock(status=view)))
+    assert len(in_doctor) == codes.count("service.waiting")
+    return codes
+
+
+def test_pending_request_is_one_problem(pair: InProcessMesh) -> None:
+    request = file_request(pair, WIKI)
+    waiting = DeploymentReport("wiki", "unknown", "issue", "needs approval", verdict="waiting")
+    assert list_problem_codes(pair, waiting) == ["approval.pending"]
+    decide(pair, request)
+    assert list_problem_codes(pair, waiting) == ["service.waiting"]
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        DeploymentReport("docs", "unknown", "issue", "no answer", verdict="waiting"),
+        DeploymentReport("wiki", "installed", "probe", "refused", verdict="waiting", is_down=True),
+    ],
+)
+def test_pending_request_hides_no_other_wait(pair: InProcessMesh, report: DeploymentReport) -> None:
+    file_request(pair, WIKI)
+    assert list_problem_codes(pair, report) == ["approval.pending", "service.waiting"]
