@@ -146,9 +146,10 @@ class Report:
     Without `has_match`, the revocation matched nobody or failed in part, so no host counts as
     enforcing it. Hosts that lack it are still named, because it covers certificates that the CA may
     have lost.
-    The operator has chosen to `keep` some names, so they get no warning. If the command is about a
-    `revoked_host`, that host is not shown as an earlier installation. If only some verifiers are
-    `affected`, the others are shown only when a host needs attention, or with `--verbose`.
+    The operator has chosen to `keep` some names, so they get no warning. Earlier installations are
+    named with `--verbose`, or if they are among the command's own `revoked_hosts`. If only some
+    verifiers are `affected`, the others are shown only when a host needs attention, or with
+    `--verbose`.
     """
 
     def __init__(
@@ -158,12 +159,12 @@ class Report:
         *,
         has_match: bool = True,
         keep: tuple[str, ...] = (),
-        revoked_host: str = "",
+        revoked_hosts: Container[str] = (),
         affected: Container[Verifier] | None = None,
     ) -> None:
         self._ctx, self._wait_ms, self._has_match = ctx, wait_ms, has_match
         self._keep = keep
-        self._revoked_host = revoked_host
+        self._revoked_hosts = revoked_hosts
         self._parts: dict[str, Any] = {}
         self._without_hosts: set[Verifier] = set()
         self._affected = affected
@@ -231,10 +232,10 @@ class Report:
         """The CA cannot tell whether they still run, because they need not know its address."""
         hosts = _fetch(self._ctx.create_api_client()).enforcement.former_hosts
         self._parts["former_hosts"] = hosts
-        others = [host for host in hosts or () if host != self._revoked_host]
-        if others and not self._ctx.json:
+        shown = [host for host in hosts or () if self._ctx.verbose or host in self._revoked_hosts]
+        if shown and not self._ctx.json:
             self._ctx.screen.line(
-                f"not counted: earlier installations on {abbreviate_list(others)}, which were "
+                f"not counted: earlier installations on {abbreviate_list(shown)}, which were "
                 "revoked or replaced and get no revocations; switch off any that still runs"
             )
 

@@ -176,16 +176,17 @@ def test_export_replaces_its_own_file_but_asks_before_dropping_other_keys(
     assert [certmesh(*export, "--yes").status, certmesh(*export).status] == [0, 0]
 
 
-def test_ssh_revoke_names_the_revoked_hosts_that_it_does_not_count(certmesh, real_mesh, tmp_path):
+def test_revoked_host_is_named_once_and_then_only_with_verbose(certmesh, real_mesh, tmp_path):
     sign(certmesh, tmp_path / "key.pub")
     revoke = ("ssh", "revoke", "alice", "--yes")
     assert "not counted" not in certmesh(*revoke).out
     real_mesh["nas"].down = True
-    assert "not counted" not in certmesh("member", "revoke", "nas", "--yes").out
-    assert "not counted" in certmesh(*revoke).out
+    assert "not counted" in certmesh("member", "revoke", "nas", "--yes").out
+    assert "not counted" not in certmesh(*revoke).out
+    assert "not counted" in certmesh(*revoke, "-v").out
     assert certmesh(*revoke, "--json").body["enforcement"]["former_hosts"] == ["nas"]
     certmesh("guest", "make", "phone", "--use", "client", "-o", str(tmp_path / "phone.pem"))
-    assert "not counted" in certmesh("guest", "revoke", "phone", "--yes").out
+    assert "not counted" not in certmesh("guest", "revoke", "phone", "--yes").out
     real_mesh.join("nas", 9, rejoin=True)
     real_mesh["nas"].down = True
     assert certmesh(*revoke, "--json").body["enforcement"]["ssh"]["away"] == ["nas"]

@@ -263,7 +263,8 @@ def revoke(
     verifiers: list[enforcement.Verifier] = (
         ["key_holders", "nodes", "proxies"] if members else ["key_holders"]
     )
-    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(verifiers)
+    reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_hosts=hosts)
+    report = reporter.finish(verifiers)
     if ctx.json:
         payload = {"invite_id": resolved_id, "state": "revoked", "members": hosts}
         ctx.screen.print_json("invite-revoke", payload | {"changed": changed} | report)

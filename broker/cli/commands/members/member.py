@@ -164,7 +164,7 @@ def revoke(
     api = ctx.create_api_client()
     revoked = ctx.unless_done(lambda: api.call(request))
     answer = revoked or api.call(GetRevocationPropagation(host))
-    reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_host=answer.host)
+    reporter = enforcement.Report(ctx, revoking.get_wait_ms(wait), revoked_hosts=(answer.host,))
     if not dry_run:
         answer = _wait_for_revocation_to_propagate(ctx, answer, wait)
     status = Exit.WAITING if wait is not None and answer.lacking and not dry_run else Exit.OK
@@ -284,7 +284,7 @@ def reach(ctx: CLIContext, *, host: str, wait: Duration | None) -> int:
     """
     answer = ctx.create_api_client().call(GetRevocationPropagation(host))
     wait_ms = 0 if wait is None else wait.ms
-    reporter = enforcement.Report(ctx, wait_ms, revoked_host=answer.host)
+    reporter = enforcement.Report(ctx, wait_ms)
     answer = wait_until_nodes_enforce_revocation(ctx, answer, wait_ms)
     report = _report_enforcement(ctx, reporter, answer)
     report["complete"] = not answer.lacking
