@@ -48,6 +48,23 @@ def has_recent(copies: BackupCopies | None, now: int) -> bool:
     return any(one.is_current or now - one.copies[0].created_at < OUTDATED_S for one in usable)
 
 
+def is_kept_current(view: StatusView) -> bool:
+    """Return whether a host other than the primary has a copy that follows the CA's changes.
+
+    Every change is followed by a pending update, so that counts. A member knows only the age of
+    its own copy.
+    """
+    if view.node.role == "member":
+        return view.kept_backup_at is not None and view.now - view.kept_backup_at < OUTDATED_S
+    usable = _list_usable(view.backup_copies)
+    return any(one.is_current or _is_being_updated(one, view.now) for one in usable)
+
+
+def _is_being_updated(holder: CopyHolder, now: int) -> bool:
+    is_recent = now - holder.copies[0].created_at < OUTDATED_S
+    return is_recent and holder.is_online and not holder.failure
+
+
 def _list_usable(copies: BackupCopies | None) -> list[CopyHolder]:
     holders = copies.holders if copies else ()
     return [one for one in holders if one.is_keeper and one.copies and not one.needs_other_kit]

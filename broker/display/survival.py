@@ -19,12 +19,16 @@ DATABASE_HINT = (
 
 
 class Survival(NamedTuple):
-    """The answer in full sentences, and the command, if any, that improves or explains it."""
+    """The answer in full sentences, and the command, if any, that improves or explains it.
+
+    `relies_on_copy` means that there is no standby, but a current copy of the backup to restore.
+    """
 
     text: str
     tone: Tone
     action: Action = Action()
     is_known: bool = True
+    relies_on_copy: bool = False
 
 
 def describe(view: StatusView) -> Survival:
@@ -55,13 +59,16 @@ def _describe_without_standby_states(view: StatusView, primary: str) -> Survival
     others = [holder.host for holder in node.key_holders if holder.host != primary]
     would_stop = f"The CA would not survive a failure of {primary}"
     if not others and node.role != "standby":
-        is_alone = node.role == "primary" and view.member_count <= 1
-        action = Action() if is_alone else Action("certmesh standby nominate HOST", there)
+        has_copy = backup_copies.is_kept_current(view)
+        needs_standby = node.role == "primary" and view.member_count > 1 and not has_copy
+        action = Action("certmesh standby nominate HOST") if needs_standby else Action()
         if backup_copies.has_usable(view.backup_copies):
             would_stop = f"If {primary} failed, the CA would be down until you restore it"
         elif node.role == "member":  # it does not know which other hosts have a backup
             would_stop = f"If {primary} failed, the CA would be down"
-        return Survival(f"{would_stop}: it has no standby.", "plain", action)
+        return Survival(
+            f"{would_stop}: it has no standby.", "plain", action, relies_on_copy=has_copy
+        )
     text = (
         f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
         f"cannot tell whether it would survive a failure of {primary}."

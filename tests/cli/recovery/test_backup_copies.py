@@ -43,6 +43,40 @@ def test_lone_primary_is_called_restorable_only_with_a_usable_copy(copies):
     assert ("restore" in survival.describe(view).text) == (copies is KEPT)
 
 
+@pytest.mark.parametrize(
+    ("holder", "is_enough"),
+    [
+        (CopyHolder("pi", True, True, (COPY,), is_current=True), True),
+        (CopyHolder("pi", True, False, (COPY,), is_current=True), True),
+        (CopyHolder("pi", True, True, (COPY,)), True),
+        (CopyHolder("pi", True, True, (replace(COPY, created_at=1),)), False),
+        (CopyHolder("pi", True, False, (COPY,)), False),
+        (CopyHolder("pi", True, True), False),
+        (*KEPT.holders, False),
+        (*OLD_KIT.holders, False),
+    ],
+)
+def test_status_urges_a_standby_only_without_a_current_copy(certmesh, console, holder, is_enough):
+    view = sample_views.status(standbys=(), backup_copies=BackupCopies("auto", (holder,)))
+    console.answer("GET", "/v1/status?*", view)
+    done = certmesh("status")
+    assert done.status == Exit.OK
+    assert ("standby nominate" in done.out) != is_enough
+    assert ("no standby" in done.out) != is_enough
+    assert done.out.count("backup") == 1
+    assert "no standby" in certmesh("status", "-v").out
+
+
+@pytest.mark.parametrize("kept_at", [None, 1, COPY.created_at])
+def test_member_leaves_the_advice_on_standbys_to_the_primary(certmesh, console, kept_at):
+    node = sample_views.node(host="pi", role="member", key_holders=(sample_views.endpoint(),))
+    view = sample_views.status(node=node, standbys=(), kept_backup_at=kept_at)
+    console.answer("GET", "/v1/status?*", view)
+    out = certmesh("status").out
+    assert "standby nominate" not in out
+    assert ("no standby" in out) == (kept_at != COPY.created_at)
+
+
 @pytest.mark.parametrize("has_standby", [False, True])
 def test_lack_of_a_keeper_is_mentioned_only_without_a_standby(has_standby):
     standbys = (sample_views.standby("nas"),) if has_standby else ()

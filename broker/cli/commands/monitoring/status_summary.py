@@ -46,7 +46,7 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
         screen.line()
     _print_problems(ctx, view, problems)
     screen.line()
-    _print_survival(ctx, view)
+    _print_survival(ctx, view, is_healthy=not problems)
 
 
 def _print_row(screen: Screen, label: str, text: str) -> None:
@@ -202,11 +202,13 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
         _print_row(screen, "note", view.root_key_note)
 
 
-def _print_survival(ctx: CLIContext, view: StatusView) -> None:
+def _print_survival(ctx: CLIContext, view: StatusView, *, is_healthy: bool) -> None:
     screen = ctx.screen
     outlook, until = survival.describe(view), view.survives_until
     # A member never learns the state of the standbys, so that is no news there.
-    if outlook.is_known or view.node.role != "member" or ctx.verbose:
+    is_news = outlook.is_known or view.node.role != "member"
+    is_copy_enough = is_healthy and outlook.relies_on_copy
+    if ctx.verbose or (is_news and not is_copy_enough):
         screen.print_wrapped("", outlook.text)
         if outlook.action.text:
             screen.print_wrapped(f"{'':<{MARGIN}}do: ", outlook.action.text)
