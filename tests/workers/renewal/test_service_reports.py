@@ -131,6 +131,23 @@ def test_names_are_requested_across_restarts_until_decided_and_never_block_a_ren
     assert (harness.renew_due_and_get_error(new_process=True), asked) == ("", [()])
 
 
+@pytest.mark.parametrize("is_approved", [True, False])
+def test_client_waits_for_the_approval_of_its_default_name(clock, harness, is_approved):
+    sign = harness.sign_service_csr
+    harness.sign_service_csr = Mock(side_effect=ApprovalPendingError("waiting"))
+    harness.add(use="client")
+    assert read_status(harness.directory, "wiki").awaits_approval
+    harness.renew_due_and_get_error(new_process=True)
+    assert read_status(harness.directory, "wiki").awaits_approval
+
+    denial = Mock(side_effect=ApprovalDeniedError("denied"))
+    harness.sign_service_csr = sign if is_approved else denial
+    clock.advance(2_000)
+    assert (harness.renew_due_and_get_error() == "") == is_approved
+    status = read_status(harness.directory, "wiki")
+    assert (status.awaits_approval, status.is_withdrawn) == (False, not is_approved)
+
+
 def test_missing_root_helper_is_a_failed_copy(harness, home):
     harness.add(place=str(home), helper=str(home / "gone.sock"))
     assert (harness.report.state, harness.report.step) == ("failed", "copy")

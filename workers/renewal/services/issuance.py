@@ -53,7 +53,7 @@ class Issuance:
         self.names_error: errors.MeshError | None = None
 
     def awaits_approval(self) -> bool:
-        return self.wants_names and isinstance(self.names_error, errors.ApprovalPendingError)
+        return isinstance(self.names_error, errors.ApprovalPendingError)
 
     def request_changed_certificate(
         self, issue: IssueCertificate, newest: LiveCertificate | None
@@ -77,6 +77,15 @@ class Issuance:
                     return None
         self.wants_names = False
         return issued
+
+    def request_first(self, issue: IssueCertificate) -> IssuedCertificateChain | None:
+        """Ask without names. Return None while a client's default name awaits approval."""
+        self.names_error = None
+        try:
+            return self.request(issue)
+        except errors.ApprovalPendingError as error:
+            self.names_error = error
+            return None
 
     def withdraw_if_new(self) -> None:
         """Give up, unless the service has had a certificate that it may still depend on."""

@@ -290,8 +290,9 @@ class ServiceRenewer:
         elif state is _State.UNDEPLOYED and newest is not None:
             deployer.redeploy(newest)
         elif state is _State.DUE:
+            ask = self._issuance.request_first if newest is None else self._issuance.request
             try:
-                issued = self._issuance.request(issue)
+                issued = ask(issue)
             except errors.MeshError as error:
                 if isinstance(error, errors.ApprovalDeniedError):  # of a client's default name
                     self._issuance.withdraw_if_new()
@@ -299,7 +300,8 @@ class ServiceRenewer:
                 if request is _Request.ADD and newest is not None:
                     deployer.redeploy(newest)
                 raise
-            self._deploy(issued)
+            if issued is not None:
+                self._deploy(issued)
 
     def _assess(self, request: _Request) -> tuple[_State, LiveCertificate | None]:
         """Return the state, and the newest usable certificate."""
