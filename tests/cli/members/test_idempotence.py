@@ -1,5 +1,6 @@
 """Commands are idempotent: repeating one succeeds, while other conflicts still fail."""
 
+import re
 import socket
 from collections.abc import Mapping
 
@@ -80,6 +81,14 @@ def test_already_done_message_is_not_printed_on_stdout(certmesh: Certmesh) -> No
         result = certmesh(*line.split())
         assert (result.status, result.out) == (Exit.OK, "")
         assert "nothing was changed" in result.err
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_invite_for_a_name_in_use_advises_commands_that_work(certmesh: Certmesh) -> None:
+    advised = re.findall(r"(invite create [\w -]+)", certmesh("invite", "create", "nas").err)
+    assert len(advised) == 2
+    for line in advised:
+        assert "cm1:" in certmesh(*line.replace("NAME", "nas2").split(), "--yes").out
 
 
 def test_approving_already_approved_host_succeeds_using_its_newest_request(

@@ -124,6 +124,11 @@ def create(  # noqa: PLR0913 (one parameter per option)
     api = ctx.create_api_client()
     created = ctx.unless_done(lambda: api.post("/v1/invites", InviteCreated, params))
     if created is None:
+        ctx.screen.print_note(
+            "a second machine needs a name of its own, whatever its hostname: "
+            f"{ctx.format_command('invite create NAME')}; if {host} was rebuilt: "
+            + ctx.format_command(f"invite create {host} --rejoin")
+        )
         if ctx.json:
             ctx.screen.print_json(
                 "invite-create",
