@@ -10,6 +10,7 @@ import re
 import select
 import shlex
 from datetime import datetime
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import msgspec
@@ -30,6 +31,8 @@ from broker.wire.json_files import decode_json
 
 ENGINES = ("docker", "podman")
 INSPECT_MS = 20_000
+INSPECT_COUNT_MAX = 50
+"""So many descriptions of the usual size fit into a command's output."""
 STOP_CODES = frozenset({0, 130, 137, 143})
 """How a container exits when it is told to stop."""
 LOOP_RESTARTS_MIN = 2
@@ -97,10 +100,17 @@ class PublishedPort(msgspec.Struct, frozen=True):
         return self.address in {"", "0.0.0.0", "::", "127.0.0.1"}  # noqa: S104 (nothing is bound)
 
 
+class Attachment(msgspec.Struct, frozen=True, rename="pascal"):
+    """A container's link to one network. An internal network has no gateway."""
+
+    gateway: str = ""
+
+
 class Network(msgspec.Struct, frozen=True, rename="pascal"):
     """The bindings of each port, by a name such as `443/tcp`."""
 
     ports: dict[str, list[Binding] | None] | None = None
+    networks: dict[str, Attachment] | None = None
 
 
 class HostConfig(msgspec.Struct, frozen=True, rename="pascal"):
@@ -144,6 +154,11 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
             for one in bindings or ()
             if port.removesuffix("/tcp").isdecimal() and one.host_port.isdecimal()
         ]
+
+    @property
+    def gateways(self) -> list[str]:
+        networks = self.network_settings.networks or {}
+        return [one.gateway for one in networks.values() if one.gateway]
 
     @property
     def activity(self) -> Activity:
@@ -357,12 +372,49 @@ def _require_running(engine: str, before: Container) -> None:
 
 def list_all(engine: str) -> list[Container]:
     """Return the containers that can be inspected, also the stopped ones."""
+    identifiers = _run(engine, INSPECT_MS, "ps", "--all", "--quiet").decode().split()
     found = []
-    for identifier in _run(engine, INSPECT_MS, "ps", "--all", "--quiet").decode().split():
-        with contextlib.suppress(ReloadError, MalformedMessageError):  # it has just been removed
-            output = _run(engine, INSPECT_MS, "container", "inspect", identifier)
-            found += decode_json(output, list[Container])
+    for start in range(0, len(identifiers), INSPECT_COUNT_MAX):
+        found += _inspect_together(engine, identifiers[start : start + INSPECT_COUNT_MAX])
     return found
+
+
+def _inspect_together(engine: str, identifiers: list[str]) -> list[Container]:
+    try:
+        output = _run(engine, INSPECT_MS, "container", "inspect", *identifiers)
+        return decode_json(output, list[Container])
+    except (ReloadError, MalformedMessageError):  # one has just been removed, or is very large
+        if len(identifiers) == 1:
+            return []
+    return [found for one in identifiers for found in _inspect_together(engine, [one])]
+
+
+def find_network_owner(engine: str, container: Container) -> Container:
+    """Return the container whose network this one uses, which is usually itself."""
+    kind, _, owner = container.host_config.network_mode.partition(":")
+    if kind != "container":
+        return container
+    if not (found := _inspect_together(engine, [owner])):
+        raise ReloadError(f"the container whose network {container.plain_name} uses is gone")
+    return found[0]
+
+
+def list_default_gateways(engine: str) -> list[str]:
+    """Return this host's IPv4 addresses on Docker's default bridge, if there is one."""
+    if Path(engine).name != "docker":
+        return []
+    template = "--format={{range .IPAM.Config}}{{.Gateway}} {{.Subnet}} {{end}}"
+    with contextlib.suppress(ReloadError):
+        words = _run(engine, INSPECT_MS, "network", "inspect", template, "bridge").decode().split()
+        # If Docker names no gateway, it uses the subnet's first address.
+        return [address for word in words if (address := _parse_gateway(word))]
+    return []
+
+
+def _parse_gateway(text: str) -> str:
+    with contextlib.suppress(ValueError):
+        return str(IPv4Network(text).network_address + 1 if "/" in text else IPv4Address(text))
+    return ""
 
 
 def read_archive(engine: str, container: Container, path: str) -> bytes:
@@ -371,11 +423,11 @@ def read_archive(engine: str, container: Container, path: str) -> bytes:
 
 
 def list_network_users(engine: str, container: Container) -> list[Container]:
-    """Return the running containers that lose their network when Docker restarts this one."""
+    """Return the running containers that lose their network when this one restarts."""
     modes = {f"container:{container.id}", f"container:{container.plain_name}"}
     return [
         other
-        for other in (list_all(engine) if Path(engine).name == "docker" else ())
+        for other in list_all(engine)
         if other.host_config.network_mode in modes and other.state.status == "running"
     ]
 

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from broker.deploy import containers, programs, units
@@ -17,7 +18,7 @@ def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str,
     no ID.
     """
     found, reasons = _find_by_name(engines, name)
-    found = found or [pair for pair in _list_all(engines) if pair[1].compose_service == name]
+    found = found or [pair for pair in list_all(engines) if pair[1].compose_service == name]
     # `docker` may be a wrapper for Podman.
     found = list({one.id: (engine, one) for engine, one in found}.values())
     if len(found) > 1:
@@ -40,9 +41,24 @@ def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str,
     )
 
 
+def find_recorded(engine: str, name: str) -> tuple[str, Container]:
+    """Return the engine and the container of a service, or raise `ReloadError`.
+
+    The node can write the service's options, so they only choose among the known engines.
+    """
+    engines = [one for one in containers.ENGINES if one == Path(engine).name]
+    found, reasons = _find_by_name(engines, name)
+    if not found:
+        raise units.ReloadError("; ".join(reasons) or "its engine is not installed")
+    return found[0]
+
+
 def find_successor(destination: Destination) -> str:
     """Return the running container that mounts the very directory of a missing one, or ""."""
-    existing = {one.plain_name: one for _, one in _list_all(containers.ENGINES)}
+    with suppress(units.ReloadError):
+        find_recorded(destination.engine, destination.container)
+        return ""
+    existing = {one.plain_name: one for _, one in list_all(containers.ENGINES)}
     if destination.container in existing:
         return ""
     for name, one in existing.items():
@@ -74,7 +90,7 @@ def _find_by_name(
     return found, reasons
 
 
-def _list_all(engines: Sequence[str]) -> Iterator[tuple[str, Container]]:
+def list_all(engines: Sequence[str]) -> Iterator[tuple[str, Container]]:
     for engine in filter(None, map(programs.find, engines)):
         try:
             if not containers.is_engine_stopped(engine):

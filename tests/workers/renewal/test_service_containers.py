@@ -32,6 +32,8 @@ class FakeEngine:
     def run(self, _engine, _timeout_ms, verb, *_):
         if verb == "events":
             return self.events
+        if verb == "ps":
+            return b"db01"
         if verb != "container":
             self.calls.append(verb)
             self.state = State("running")
