@@ -93,7 +93,7 @@ def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
         admitting.update(list_open_sites(health.roster) if saved.check.sites else ())
     for site in saved.check.sites:
         name = site.removeprefix("tcp://")
-        if site in admitting:
+        if site in admitting and site not in health.roster.sites.failing:
             text = f"{name} admits revoked certificates, because its proxy does not ask the check"
             if site not in health.roster.sites.admitting:
                 text = f"{name} has admitted a revoked certificate, and not asked the check since"

@@ -238,7 +238,9 @@ def test_site_counts_only_after_the_checks_verdict(mesh):
 
     assert judge() == (False, [])
     assert judge(failing=sites) == (False, ["check.unverified"])
-    assert judge(admitting=sites) == judge(failing=sites) == (False, ["check.bypassed"])
+    assert judge(admitting=sites) == (False, ["check.bypassed"])
+    assert judge(failing=sites) == (False, ["check.unverified"])
+    assert judge(enforcing=()) == (False, ["check.bypassed"])
     assert judge(enforcing=sites) == (True, [])
     let_time_pass(mesh, ROUTINE_S)
     assert judge() == (False, [])
