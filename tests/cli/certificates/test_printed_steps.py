@@ -107,6 +107,6 @@ def test_protected_site_replaces_no_service(
     worker.names = (name,)
     worker.add()
     worker.configure(place="/srv/tls", **options)
-    done = certmesh("trust", "check", "--for", "traefik", "--site", "wiki.home.internal")
+    done = certmesh("trust", "check", "--for", "traefik", "--site", "wiki.home.internal", "--yes")
     assert f"{'/srv/tls' if is_used else '/etc/ssl/certmesh/wiki-2'}/key.pem" in done.out
     assert re.findall(r"cert add (\S+)", done.err) == ([] if is_used else ["wiki-2"])

@@ -10,7 +10,12 @@ from pathlib import Path
 import click
 import msgspec
 
-from broker.cli.commands.certificates.services import proxy_service, server_config, shared_port
+from broker.cli.commands.certificates.services import (
+    proxy_container,
+    proxy_service,
+    server_config,
+    shared_port,
+)
 from broker.cli.context import CLIContext
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -107,6 +112,11 @@ def check(
     ctx.require_settings_file()
     if proxy and site:
         _require_no_harm(ctx, proxy, target)
+    service, place = None, proxy_container.Place()
+    if proxy:
+        service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
+        place = proxy_container.locate(service, target.port if site else 0)
+        _require_reachable(ctx, place, _choose_address(ctx, listen))
     changed = is_starting = False
     if enable is not None:
         change = _change_settings(ctx, listen, target.url if site else "", enable=enable)
@@ -114,19 +124,18 @@ def check(
     address = ctx.settings.listen.check
     is_serving = _wait_until_serving(address, is_starting=is_starting)
     configuration = ""
-    service = None
-    if proxy:
-        service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
+    if proxy and service:
+        endpoints = server_config.list_nginx_endpoints(NGINX_CONFIG, target.port)
         configuration = proxy_configs.render(
             proxy,
             name=target.host,
-            port=target.port,
+            port=place.port or target.port,
             backend=upstream,
-            check=_get_address_for_proxy(address or DEFAULT_ADDRESS),
+            check=_get_address_for_proxy(address or DEFAULT_ADDRESS, place.gateway),
             permitted=permitted,
-            endpoints=server_config.list_nginx_endpoints(NGINX_CONFIG, target.port),
+            endpoints=() if place.is_separate else endpoints,
             is_public=is_public,
-            directory=service.directory,
+            directory=place.directory or service.directory,
         )
     sites = ctx.settings.check.sites
     result = TrustCheckResult(address, is_serving, sites, changed, configuration)
@@ -134,11 +143,17 @@ def check(
         ctx.screen.print_json_at_end("trust-check", to_json_value(result))
     elif proxy and service:
         sys.stdout.write(configuration)
-        _print_certificate_step(ctx, proxy, target, service, is_public=is_public)
-        _print_next_steps(ctx, proxy, target, is_restricted=bool(permitted))
+        if place.container:
+            _print_container_steps(ctx, target, service, place, is_public=is_public)
+        elif not service.exists:
+            _print_certificate_step(ctx, proxy, target, service, is_public=is_public)
+        if is_public:
+            ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
+        _print_backend_note(ctx, place, upstream)
+        _print_next_steps(ctx, proxy, target, place, is_restricted=bool(permitted))
     else:
         _print_summary(ctx, address, sites)
-    _print_warnings(ctx, result, enable=enable)
+    _print_warnings(ctx, result, place, enable=enable)
     if site:
         _warn_of_ways_around(ctx, target, backend and upstream)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
@@ -176,6 +191,56 @@ def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTar
         )
 
 
+def _require_reachable(ctx: CLIContext, place: proxy_container.Place, address: str) -> None:
+    """Refuse a configuration with which the proxy would lock out every client."""
+    host, port = advertised_addresses.split_host_and_port(address)
+    is_wildcard = host in advertised_addresses.WILDCARD_ADDRESSES
+    needs_gateway = place.is_separate and (is_wildcard or is_loopback(host))
+    if not needs_gateway or (is_wildcard and place.gateway):
+        return
+    if not place.is_known:
+        if ctx.yes:
+            ctx.screen.print_note(f"this works only if {place.container} uses the host's network")
+            return
+        raise ConflictError(
+            f"cannot tell whether the container {place.container} reaches {address}: "
+            f"{place.obstacle}",
+            hint="start it, and repeat this with sudo; if it uses the host's network, add --yes",
+        )
+    problem = f"the container {place.container} has its own network, so it cannot reach {address}"
+    if not place.gateway:
+        raise ConflictError(
+            f"{problem}, and {place.obstacle}",
+            hint="start it on a bridge network that is not internal, or add --enable --listen "
+            "ADDRESS:PORT with an address of this host that it can reach",
+        )
+    listen = advertised_addresses.join_host_port(place.gateway, port)
+    if ctx.settings.listen.check:
+        problem += "; if you move the check, give the new address to everything that asks it"
+    raise ConflictError(
+        problem,
+        hint="to open the check to this host's containers, run: "
+        f"sudo {ctx.format_command(_format_with_listen(listen))}",
+    )
+
+
+def _format_with_listen(listen: str) -> str:
+    """Return the current command, with the check turned on at another address."""
+    given = click.get_current_context().params
+    words = ["trust", "check", "--enable", "--listen", listen, "--for", given["proxy"]]
+    for option in ("site", "backend"):
+        words += [f"--{option}", given[option]] if given[option] else []
+    for holder in given["holders"]:
+        words += ["--allow", holder]
+    return shlex.join([*words, "--public"] if given["is_public"] else words)
+
+
+def _choose_address(ctx: CLIContext, listen: str | None) -> str:
+    if listen:
+        return _parse_address(listen, "--listen")
+    return ctx.settings.listen.check or DEFAULT_ADDRESS
+
+
 def _change_settings(
     ctx: CLIContext, listen: str | None, site: str, *, enable: bool
 ) -> SettingsChange:
@@ -192,8 +257,7 @@ def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str
             "this node runs from a timer, so it cannot answer a proxy",
             hint="run this command on a host that is always up",
         )
-    address = _parse_address(listen, "--listen") if listen else ctx.settings.listen.check
-    values: dict[str, object] = {"listen.check": address or DEFAULT_ADDRESS}
+    values: dict[str, object] = {"listen.check": _choose_address(ctx, listen)}
     if site and site not in ctx.settings.check.sites:
         values["check.sites"] = [*ctx.settings.check.sites, site]
     return values
@@ -251,9 +315,11 @@ def _parse_address(text: str, option: str) -> str:
     return advertised_addresses.join_host_port(target.host, target.port)
 
 
-def _get_address_for_proxy(address: str) -> str:
+def _get_address_for_proxy(address: str, gateway: str = "") -> str:
     host, port = advertised_addresses.split_host_and_port(address)
-    return f"127.0.0.1:{port}" if host in advertised_addresses.WILDCARD_ADDRESSES else address
+    if host not in advertised_addresses.WILDCARD_ADDRESSES:
+        return address
+    return advertised_addresses.join_host_port(gateway or "127.0.0.1", port)
 
 
 def _wait_until_serving(address: str, *, is_starting: bool) -> bool:
@@ -294,13 +360,8 @@ def _print_certificate_step(
 ) -> None:
     label, user = service.label, "root" if proxy == "nginx" else proxy
     options = f"--to {service.directory} --user {user} --reload {proxy}"
-    if service.exists:
-        if service.container:
-            ctx.screen.print_note(
-                f"if {service.container} mounts {service.directory} at another path, use that one"
-            )
-    elif is_public:
-        name = f"{label}.{load_own_membership(ctx).server_name.partition('.')[2]}"
+    if is_public:
+        name = _make_private_name(ctx, label)
         add = ctx.format_command(f"cert add {label} --name {name} {options}")
         ctx.screen.print_note(f"to deliver the CA certificates that verify clients: {add}")
     else:
@@ -311,14 +372,52 @@ def _print_certificate_step(
         )
         ctx.screen.print_note(f"if the site has no certificate yet: {add}")
         ctx.screen.print_note("if it has one from a public CA, add --public to keep that")
-    if is_public:
-        ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
+
+
+def _make_private_name(ctx: CLIContext, label: str) -> str:
+    return f"{label}.{load_own_membership(ctx).server_name.partition('.')[2]}"
+
+
+def _print_container_steps(
+    ctx: CLIContext,
+    site: probe_target.TLSProbeTarget,
+    service: proxy_service.Choice,
+    place: proxy_container.Place,
+    *,
+    is_public: bool,
+) -> None:
+    if not service.exists:
+        name = _make_private_name(ctx, service.label) if is_public else site.host
+        add = f"cert add {service.label} --name {name} --container {place.container}"
+        add += "" if is_public else f" --probe {site.port}"
+        ctx.screen.print_note(f"to deliver the files that this reads: {ctx.format_command(add)}")
+        if not is_public:
+            ctx.screen.print_note("to keep a certificate from a public CA instead, add --public")
+    if not place.directory:
+        ctx.screen.print_note(
+            f"{place.container} must mount {service.directory}; if at another path, use that one"
+        )
+
+
+def _print_backend_note(ctx: CLIContext, place: proxy_container.Place, backend: str) -> None:
+    host, port = advertised_addresses.split_host_and_port(backend)
+    if place.is_separate and is_loopback(host) and port not in place.listening:
+        ctx.screen.print_note(
+            f"{backend} is inside {place.container}; for an application in another container, "
+            f"use --backend SERVICE:{port}"
+        )
 
 
 def _print_next_steps(
-    ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget, *, is_restricted: bool
+    ctx: CLIContext,
+    proxy: str,
+    site: probe_target.TLSProbeTarget,
+    place: proxy_container.Place,
+    *,
+    is_restricted: bool,
 ) -> None:
-    if proxy == "nginx" and server_config.is_taken_from_nginx(NGINX_CONFIG, site.port):
+    is_hosts_nginx = proxy == "nginx" and not place.container
+    if is_hosts_nginx and server_config.is_taken_from_nginx(NGINX_CONFIG, site.port):
         ctx.screen.print_note(
             f"port {site.port} is in use, but not by a site in {NGINX_CONFIG}; for that nginx, "
             f"use --site {site.host}:{server_config.find_free_port()}"
@@ -338,7 +437,14 @@ def _warn_of_ways_around(
         ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, site.host)
 
 
-def _print_warnings(ctx: CLIContext, result: TrustCheckResult, *, enable: bool | None) -> None:
+def _may_leave_host(address: str, place: proxy_container.Place) -> bool:
+    host = advertised_addresses.split_host_and_port(address)[0]
+    return not is_loopback(host) and not (place.gateway and host == place.gateway)
+
+
+def _print_warnings(
+    ctx: CLIContext, result: TrustCheckResult, place: proxy_container.Place, *, enable: bool | None
+) -> None:
     if not result.address and enable is None:
         command = ctx.format_command("trust check --enable")
         ctx.screen.print_note(f"the check is off; to turn it on: {command}")
@@ -347,7 +453,7 @@ def _print_warnings(ctx: CLIContext, result: TrustCheckResult, *, enable: bool |
             ProblemCode.CHECK_DISABLED,
             "a proxy that still asks this host now refuses every request",
         )
-    elif enable and not is_loopback(advertised_addresses.split_host_and_port(result.address)[0]):
+    elif enable and _may_leave_host(result.address, place):
         ctx.screen.warn(
             ProblemCode.CHECK_EXPOSED,
             f"{result.address} is not a loopback address, and the check uses plain HTTP; anyone "

@@ -16,7 +16,7 @@ from broker.errors import MeshError
 from broker.host import service_files
 from broker.settings.probe_target import TLSProbeTarget, parse_tls_probe_target
 
-_PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
+PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 
 
 class Choice(NamedTuple):
@@ -26,6 +26,7 @@ class Choice(NamedTuple):
     directory: str
     exists: bool = False
     container: str = ""
+    engine: str = ""
 
 
 def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool) -> Choice:
@@ -45,8 +46,14 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
             is_usual = config.label == usual and not config.container
             fits = has_name and (is_usual or _reaches_proxy(config, proxy, site.port))
         # The node can write this path, and it goes into a configuration that root reads.
-        if fits and _PLAIN_PATH.fullmatch(config.place):
-            return Choice(config.label, config.place, exists=True, container=config.container)
+        if fits and PLAIN_PATH.fullmatch(config.place):
+            return Choice(
+                config.label,
+                config.place,
+                exists=True,
+                container=config.container,
+                engine=config.engine,
+            )
     label = _find_unused_label(usual, configs)
     return Choice(label, get_certificate_directory(label))
 
