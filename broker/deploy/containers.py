@@ -145,6 +145,12 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
         return labels.get("com.docker.compose.service", "")
 
     @property
+    def replica_group(self) -> tuple[str, str] | None:
+        """The Compose project and service, which its replicas have in common."""
+        project = (self.config.labels or {}).get("com.docker.compose.project", "")
+        return (project, self.compose_service) if project and self.compose_service else None
+
+    @property
     def published_ports(self) -> list[PublishedPort]:
         """The TCP ports that it publishes, or will once it runs."""
         ports = self.network_settings.ports or self.host_config.port_bindings or {}
@@ -261,12 +267,43 @@ def observe(destination: Destination) -> DeployResult:
 
 
 def reload(destination: Destination, request: DeployRequest) -> DeployResult:
+    """Reload a service's container and then its replicas, and stop at the first that fails."""
+    try:
+        if (container := _find(destination)) is None:
+            return DeployResult(is_skipped=True, is_missing=True)
+        names = [destination.container, *_list_replicas(destination, container)]
+    except ReloadError as error:
+        detail = f"cannot reload the container {destination.container}: {error}"
+        return DeployResult("reload", detail, broken=request.broken)
+    reloaded: tuple[str, ...] = ()
+    for index, name in enumerate(names):
+        result = _reload_one(replace(destination, container=name), request)
+        reloaded += result.reloaded
+        if result.step:
+            still_broken = (one for one in names[index + 1 :] if one in request.broken)
+            broken = tuple(dict.fromkeys((*result.broken, *still_broken)))
+            return replace(result, reloaded=reloaded, broken=broken)
+    return DeployResult(reloaded=reloaded, is_skipped=not reloaded)
+
+
+def _list_replicas(destination: Destination, container: Container) -> list[str]:
+    """Return the other containers of its Compose service that mount the service's files."""
+    return sorted(
+        other.plain_name
+        for other in (list_all(destination.engine) if container.replica_group else ())
+        if other.replica_group == container.replica_group
+        and other.id != container.id
+        and other.find_directory(destination.directory)
+    )
+
+
+def _reload_one(destination: Destination, request: DeployRequest) -> DeployResult:
     """Restart a container or run the command in it. Start it only if this deployment broke it."""
     engine, name, directory = destination.engine, destination.container, destination.directory
     touched: tuple[str, ...] = ()
     try:
         if (before := _find(destination)) is None:
-            return DeployResult(is_skipped=True, is_missing=True)
+            return DeployResult(is_skipped=True)
         is_broken = name in request.broken and before.state.has_crashed
         if before.state.status not in {"running", "restarting"} and not is_broken:
             return DeployResult(is_skipped=True)

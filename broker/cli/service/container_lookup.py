@@ -21,11 +21,11 @@ def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str,
     found = found or [pair for pair in list_all(engines) if pair[1].compose_service == name]
     # `docker` may be a wrapper for Podman.
     found = list({one.id: (engine, one) for engine, one in found}.values())
-    if len(found) > 1:
+    if len({(engine, one.replica_group or one.id) for engine, one in found}) > 1:
         choices = sorted(f"--container {Path(e).name}:{one.plain_name}" for e, one in found)
         raise ConflictError(f"several containers match {name}", hint=f"use {' or '.join(choices)}")
-    if found:
-        return found[0]
+    if found:  # scaling down removes the replicas with the highest numbers
+        return min(found, key=lambda pair: (len(pair[1].name), pair[1].name))
     if _is_recorded(engines, name, recorded):
         if successor := find_successor(recorded):
             raise NotFoundError(

@@ -76,3 +76,32 @@ def test_no_successor_is_sought_for_an_existing_container(engine):
     engine.add("web")
     assert container_lookup.find_successor(engine.web) == ""
     assert engine.list_targets("ps") == []
+
+
+@pytest.mark.parametrize(("command", "verb"), [((), "restart"), (("reload",), "exec")])
+def test_renewal_reaches_each_running_replica(engine, command, verb):
+    for name in ("web", "web-2"):
+        engine.add(name, project="blog")
+    engine.add("web-3", "exited", project="blog")
+    engine.add("db", project="blog", service="db")
+    engine.add("shop-web", project="shop")
+    result = containers.reload(replace(engine.web, command=command), DeployRequest("web", {}))
+    assert engine.list_targets(verb) == list(result.reloaded) == ["web", "web-2"]
+
+
+def test_crashing_replica_spares_the_rest_and_is_started_by_the_rollback(engine, monkeypatch):
+    monkeypatch.setattr(containers, "_was_stopped", lambda *_: False)
+    for name in ("web", "web-2", "web-3"):
+        engine.add(name, project="blog")
+    engine.crashing = {"web-2"}
+    failed = containers.reload(engine.web, DeployRequest("web", {}))
+    assert (failed.step, failed.reloaded, failed.broken) == ("reload", ("web", "web-2"), ("web-2",))
+    engine.crashing = set()
+    assert not containers.reload(engine.web, DeployRequest("web", {}, broken=failed.broken)).step
+    assert engine.existing["web-2"].activity == "running"
+
+
+def test_scaled_service_is_recorded_by_its_first_replica(engine):
+    for name in ("blog-web-10", "blog-web-2", "blog-web-1"):
+        engine.add(name, project="blog")
+    assert container_lookup.find(["podman"], "web", Destination())[1].name == "blog-web-1"
