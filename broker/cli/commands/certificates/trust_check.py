@@ -4,6 +4,7 @@ import http.client
 import re
 import shlex
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
@@ -110,10 +111,10 @@ def check(
     target = _parse_site(site)
     upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
     ctx.require_settings_file()
-    if proxy and site:
-        _require_no_harm(ctx, proxy, target)
     service, place = None, proxy_container.Place()
     if proxy:
+        if site:
+            _require_no_harm(ctx, proxy, target)
         service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
         place = proxy_container.locate(service, target.port if site else 0)
         _require_reachable(ctx, place, _choose_address(ctx, listen))
@@ -125,15 +126,14 @@ def check(
     is_serving = _wait_until_serving(address, is_starting=is_starting)
     configuration = ""
     if proxy and service:
-        endpoints = server_config.list_nginx_endpoints(NGINX_CONFIG, target.port)
         configuration = proxy_configs.render(
             proxy,
             name=target.host,
             port=place.port or target.port,
             backend=upstream,
-            check=_get_address_for_proxy(address or DEFAULT_ADDRESS, place.gateway),
+            check=_get_address_for_proxy(_choose_address(ctx, listen), place.gateway),
             permitted=permitted,
-            endpoints=() if place.is_separate else endpoints,
+            endpoints=_list_endpoints(place, target.port),
             is_public=is_public,
             directory=place.directory or service.directory,
         )
@@ -143,12 +143,7 @@ def check(
         ctx.screen.print_json_at_end("trust-check", to_json_value(result))
     elif proxy and service:
         sys.stdout.write(configuration)
-        if place.container:
-            _print_container_steps(ctx, target, service, place, is_public=is_public)
-        elif not service.exists:
-            _print_certificate_step(ctx, proxy, target, service, is_public=is_public)
-        if is_public:
-            ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
+        _print_certificate_step(ctx, proxy, target, service, place, is_public=is_public)
         _print_backend_note(ctx, place, upstream)
         _print_next_steps(ctx, proxy, target, place, is_restricted=bool(permitted))
     else:
@@ -157,10 +152,14 @@ def check(
     if site:
         _warn_of_ways_around(ctx, target, backend and upstream)
     # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
-    if address and not is_serving and (is_starting or not enable):
+    return _report_outage(ctx, result) if is_starting or not enable else Exit.OK
+
+
+def _report_outage(ctx: CLIContext, result: TrustCheckResult) -> int:
+    if result.address and not result.serving:
         ctx.screen.warn(
             ProblemCode.LISTENER_DOWN,
-            f"the check is not working on {address}; see {ctx.format_command('doctor')}",
+            f"the check is not working on {result.address}; see {ctx.format_command('doctor')}",
         )
         return Exit.ATTENTION
     return Exit.OK
@@ -220,11 +219,11 @@ def _require_reachable(ctx: CLIContext, place: proxy_container.Place, address: s
     raise ConflictError(
         problem,
         hint="to open the check to this host's containers, run: "
-        f"sudo {ctx.format_command(_format_with_listen(listen))}",
+        f"sudo {ctx.format_command(_format_with_listen(ctx, listen))}",
     )
 
 
-def _format_with_listen(listen: str) -> str:
+def _format_with_listen(ctx: CLIContext, listen: str) -> str:
     """Return the current command, with the check turned on at another address."""
     given = click.get_current_context().params
     words = ["trust", "check", "--enable", "--listen", listen, "--for", given["proxy"]]
@@ -232,7 +231,8 @@ def _format_with_listen(listen: str) -> str:
         words += [f"--{option}", given[option]] if given[option] else []
     for holder in given["holders"]:
         words += ["--allow", holder]
-    return shlex.join([*words, "--public"] if given["is_public"] else words)
+    flags = {"--public": given["is_public"], "--yes": ctx.yes}
+    return shlex.join([*words, *(flag for flag, is_given in flags.items() if is_given)])
 
 
 def _choose_address(ctx: CLIContext, listen: str | None) -> str:
@@ -322,6 +322,11 @@ def _get_address_for_proxy(address: str, gateway: str = "") -> str:
     return advertised_addresses.join_host_port(gateway or "127.0.0.1", port)
 
 
+def _list_endpoints(place: proxy_container.Place, port: int) -> Sequence[str]:
+    """The host's nginx.conf says nothing about the addresses in a container's own network."""
+    return () if place.is_separate else server_config.list_nginx_endpoints(NGINX_CONFIG, port)
+
+
 def _wait_until_serving(address: str, *, is_starting: bool) -> bool:
     if not address:
         return False
@@ -351,6 +356,23 @@ def _print_summary(ctx: CLIContext, address: str, sites: tuple[str, ...]) -> Non
 
 
 def _print_certificate_step(
+    ctx: CLIContext,
+    proxy: str,
+    site: probe_target.TLSProbeTarget,
+    service: proxy_service.Choice,
+    place: proxy_container.Place,
+    *,
+    is_public: bool,
+) -> None:
+    if place.container:
+        _print_container_steps(ctx, site, service, place, is_public=is_public)
+    elif not service.exists:
+        _print_host_steps(ctx, proxy, site, service, is_public=is_public)
+    if is_public:
+        ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
+
+
+def _print_host_steps(
     ctx: CLIContext,
     proxy: str,
     site: probe_target.TLSProbeTarget,
