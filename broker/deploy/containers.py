@@ -271,7 +271,7 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
     try:
         if (container := _find(destination)) is None:
             return DeployResult(is_skipped=True, is_missing=True)
-        names = [destination.container, *_list_replicas(destination, container)]
+        names = [destination.container, *list_replicas(destination, container)]
     except ReloadError as error:
         detail = f"cannot reload the container {destination.container}: {error}"
         return DeployResult("reload", detail, broken=request.broken)
@@ -286,7 +286,7 @@ def reload(destination: Destination, request: DeployRequest) -> DeployResult:
     return DeployResult(reloaded=reloaded, is_skipped=not reloaded)
 
 
-def _list_replicas(destination: Destination, container: Container) -> list[str]:
+def list_replicas(destination: Destination, container: Container) -> list[str]:
     """Return the other containers of its Compose service that mount the service's files."""
     return sorted(
         other.plain_name

@@ -189,7 +189,8 @@ def _describe_restart(
 ) -> str:
     if not config.restart:
         return ""
-    text = f"each new certificate restarts {config.container}"
+    names = [config.container, *containers.list_replicas(config.destination, container)]
+    text = f"each new certificate restarts {', '.join(names)}"
     if users := containers.list_network_users(config.engine, container):
         text += f", and what uses its network: {', '.join(one.plain_name for one in users)}"
     if program and (command := container_program.suggest_reload(program)):
