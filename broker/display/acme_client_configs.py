@@ -3,6 +3,9 @@
 Shell snippets first install the root certificate and make the CA's name resolvable. Granted names
 need no challenge, so if a client requires a challenge type, the configuration selects the one that
 needs no setup. An EAB key can start with a hyphen, which some clients would take for an option.
+
+A setup runs on a machine that is in use, and runs again whenever the device gains a name. It must
+keep the user's configuration, including edits to the sites that an earlier run created.
 """
 
 import json
@@ -11,6 +14,7 @@ import shlex
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
+from urllib.parse import urlsplit
 
 import msgspec
 from msgspec.structs import replace
@@ -28,6 +32,17 @@ LOCAL_EMAIL = "root@localhost"
 PLACEHOLDER_EMAIL = "admin@example.org"
 """Placeholder for forms that require a full email address. No mail is sent to it."""
 
+UNDO_FUNCTIONS = r"""# if a step fails, put back every file that was changed
+saved=$(mktemp -d); : >"$saved/undo"
+on_failure() { echo "$1" | cat - "$saved/undo" >"$saved/next"; mv "$saved/next" "$saved/undo"; }
+keep() {
+  [ -e "$1" ] || { on_failure "rm -f '$1'"; return; }
+  copy=$(mktemp -p "$saved"); cat "$1" >"$copy"; on_failure "cat '$copy' >'$1'"
+}
+finish() { trap - EXIT; rm -r "$saved"; }
+trap 'sh "$saved/undo" || :; rm -r "$saved"; advise >&2; exit 1' EXIT"""
+"""Shell functions for a script that defines `advise`, and calls `keep` before it changes a file."""
+
 
 class ACMEClientConfigParams(msgspec.Struct, frozen=True):
     """The CA address, names and external account binding key for an ACME client's configuration."""
@@ -38,6 +53,7 @@ class ACMEClientConfigParams(msgspec.Struct, frozen=True):
     kid: str
     key: str
     needs_challenge: bool = False
+    label: str = "device"
 
     @property
     def root_certificate_path(self) -> str:
@@ -61,6 +77,7 @@ def build_params(invitation: GuestEABCredentials) -> ACMEClientConfigParams:
         invitation.kid,
         invitation.key,
         needs_challenge=bool(invitation.below),
+        label=invitation.label,
     )
 
 
@@ -108,6 +125,7 @@ def _render_root_install_commands(setup: ACMEClientConfigParams) -> list[str]:
         f"sudo tee {setup.root_certificate_path} >/dev/null <<'END'",
         *setup.ca_address.root.strip().splitlines(),
         "END",
+        f"sudo chmod 644 {setup.root_certificate_path}",
     ]
 
 
@@ -122,25 +140,91 @@ def _render_hosts_file_commands(ca: CAAddress) -> list[str]:
     ]
 
 
+def _render_root_script(script: str) -> list[str]:
+    """Run `script` in a shell of its own, so that a failure does not close the user's."""
+    return ["sudo sh -eu <<'SETUP'", *script.strip().splitlines(), "SETUP"]
+
+
 def _render_caddy_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Add a site for each name that Caddy does not serve yet.
+
+    The reload decides whether the result loads: only the service has Caddy's user and environment.
+    Caddy finds its account by CA and email address, and lends an address to issuers that have none,
+    including the public ones. A second device therefore cannot safely get an account of its own.
+    """
+    url, directory = setup.ca_address.directory_url, f"/etc/caddy/certmesh-{setup.mesh}"
+    account = re.sub("[:/]", "-", url.removeprefix("https://"))
+    tls = f"""tls {{
+    issuer acme {{
+        dir {url}
+        trusted_roots {setup.root_certificate_path}
+        eab {setup.kid} {setup.key}
+    }}
+}}"""
+    name_options = " ".join(f"--name {shlex.quote(name)}" for name in setup.names)
+    script = rf"""
+main=/etc/caddy/Caddyfile dir={directory} kid={setup.kid}
+tls='{tls}'
+set -- {shlex.join(setup.names)}
+config=$(caddy adapt --adapter caddyfile --config $main 2>/dev/null) || config=
+# print the rest of each JSON member with this key on a line of its own
+members() {{ printf %s "$config" | awk -F "\"$1\":" '{{ for (i = 2; i <= NF; i++) print $i }}'; }}
+if members ca | grep -F '"{url}"' | grep key_id | grep -qv $kid; then
+  cat >&2 <<'END'
+Nothing was changed: Caddy has one account at this CA, and it belongs to another device.
+Find that DEVICE with `certmesh device list`, and give it the names. On the CA:
+  certmesh device revoke {setup.label}
+  certmesh device invite DEVICE {name_options} --for caddy
+If DEVICE was revoked, instead delete Caddy's account, which is usually
+/var/lib/caddy/.local/share/caddy/acme/{account},
+replace the eab line under /etc/caddy with the following one, and run this setup again:
+  eab {setup.kid} {setup.key}
+END
+  exit 1
+fi
+port=$(members https_port | grep -o '^[0-9]*') || port=443
+{UNDO_FUNCTIONS}
+advise() {{
+  echo "Caddy did not load the change, so it was undone. See: systemctl status caddy"
+  [ "$(grep -c '^(certmesh)' $main)" -lt 2 ] ||
+    echo "$main has (certmesh) twice. Delete the second one, and any repeated site."
+  printf 'Run this setup again, or add this to the site of each name:\n%s\n' "$tls"
+}}
+# a new file gets the owner and mode of the Caddyfile
+write() {{ keep "$1"; [ -e "$1" ] || cp -p $main "$1"; cat >"$1"; }}
+[ -d $dir ] || {{ install -d -m 755 $dir; on_failure "rmdir $dir"; }}
+printf '%s\n' "$tls" | write $dir/tls
+unfinished=
+for name; do
+  if members listen | grep "^[^/]*:$port\"" | grep -o '"host":[^]]*' | grep -qiF "\"$name\""; then
+    members subjects | grep $kid | cut -d] -f1 | grep -qiF "\"$name\"" ||
+      unfinished="$unfinished $name"
+    continue
+  fi
+  site=$dir/$(echo "$name" | tr '*:' __).caddy
+  case $name in *:*) name="[$name]" ;; esac
+  [ -e "$site" ] || write "$site" <<END
+$name {{
+    import $dir/tls
+    reverse_proxy localhost:8080
+}}
+END
+  echo "the site $name is in $site"
+  grep -q "^[[:space:]]*import $dir/\*" $main ||
+    {{ keep $main; printf '\nimport %s\n' "$dir/*.caddy" >>$main; }}
+done
+systemctl reload caddy
+finish
+[ -z "$unfinished" ] || {{
+  echo "Caddy already has a site for$unfinished, which was left as it is."
+  echo "Put this line in it, in place of any tls directive, and reload Caddy:"
+  echo "    import $dir/tls"
+  exit 1
+}} >&2
+"""
     return [
-        "# for an existing site, just add the line: import certmesh",
-        "sudo tee -a /etc/caddy/Caddyfile >/dev/null <<'END'",
-        "(certmesh) {",
-        "    tls {",
-        "        issuer acme {",
-        f"            dir {setup.ca_address.directory_url}",
-        f"            trusted_roots {setup.root_certificate_path}",
-        f"            eab {setup.kid} {setup.key}",
-        "        }",
-        "    }",
-        "}",
-        f"{', '.join(setup.names)} {{",
-        "    import certmesh",
-        "    reverse_proxy localhost:8080",
-        "}",
-        "END",
-        "sudo systemctl reload caddy",
+        f"# add a site for each new name in {directory}, and import them in the Caddyfile",
+        *_render_root_script(script),
     ]
 
 
@@ -154,19 +238,53 @@ def _render_certbot_config(setup: ACMEClientConfigParams) -> list[str]:
             f"{CA_BUNDLE_PATH} "
             ">/dev/null"
         ),
+        f"sudo chmod 644 {CA_BUNDLE_PATH}",
         f"for unit in {' '.join(CERTBOT_UNITS)}; do",
         "  sudo install -d /etc/systemd/system/$unit.service.d",
         f"  printf '[Service]\\nEnvironment={environment}\\n' |",
         "    sudo tee /etc/systemd/system/$unit.service.d/certmesh.conf >/dev/null",
         "done",
         "sudo systemctl daemon-reload",
-        f"sudo {environment} certbot certonly -n --agree-tos --register-unsafely-without-email \\",
-        f"  --server {setup.ca_address.directory_url} \\",
-        f"  --eab-kid {setup.kid} --eab-hmac-key={setup.key} \\",
-        f"  --standalone {_format_domain_options(setup)}",
+        *_render_root_script(_render_certbot_order(setup)),
         "# to renew manually or from cron instead of the timer:",
         f"# sudo {environment} certbot renew",
     ]
+
+
+def _render_certbot_order(setup: ACMEClientConfigParams) -> str:
+    """Order with this device's account, although certbot registers only one for each CA."""
+    url = setup.ca_address.directory_url
+    parts = urlsplit(url)
+    return rf"""
+export REQUESTS_CA_BUNDLE={CA_BUNDLE_PATH}
+run() {{
+  certbot "$@" -n --agree-tos --register-unsafely-without-email \
+    --server {url} \
+    --eab-kid {setup.kid} --eab-hmac-key={setup.key}
+}}
+home=/etc/letsencrypt accounts={shlex.quote(f"accounts/{parts.netloc}{parts.path}")}
+# each device needs its own account; this file has the ID
+id=$home/certmesh-{setup.kid}.account
+if [ ! -s $id ] && [ -n "$(ls "$home/$accounts" 2>/dev/null)" ]; then
+  new=$(mktemp -d)
+  run register --config-dir "$new"
+  cp -a "$new/$accounts/." "$home/$accounts"
+  ls "$new/$accounts" >$id
+  rm -r "$new"
+fi
+account=
+[ ! -s $id ] || account="--account $(cat $id)"
+# add new names to an earlier certificate, unless that is from another CA
+expand=--expand
+for name in {shlex.join(name.removeprefix(WILDCARD_PREFIX) for name in setup.names)}; do
+  file=$home/renewal/$name.conf
+  [ ! -e "$file" ] || grep -qF {shlex.quote(url)} "$file" || expand=
+done
+status=0
+run certonly $account $expand --standalone {_format_domain_options(setup)} || status=$?
+[ -s $id ] || [ ! -d "$home/$accounts" ] || ls "$home/$accounts" >$id
+exit $status
+"""
 
 
 def _render_nginx_proxy_manager_config(setup: ACMEClientConfigParams) -> list[str]:
@@ -177,6 +295,7 @@ def _render_nginx_proxy_manager_config(setup: ACMEClientConfigParams) -> list[st
         f"sudo install -d {directory}",
         f"cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} |",
         f"  sudo tee {directory}/bundle.pem >/dev/null",
+        f"sudo chmod 644 {directory}/bundle.pem",
         f"sudo install -m 600 /dev/stdin {directory}/cli.ini <<'END'",
         f"eab-kid = {setup.kid}",
         f"eab-hmac-key = {setup.key}",
@@ -200,25 +319,33 @@ def _render_nginx_proxy_manager_config(setup: ACMEClientConfigParams) -> list[st
 
 
 def _render_lego_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Give each device its own email address, by which lego finds the account.
+
+    If the CA requires EAB, lego needs `--eab` even to renew, but reads the key only to register.
+    """
     command = (
         f"sudo LEGO_CA_CERTIFICATES={setup.root_certificate_path} lego --path /etc/lego "
-        "--accept-tos "
-        f"--email {LOCAL_EMAIL} \\"
+        f"--accept-tos --email certmesh-{setup.kid}@localhost"
     )
-    options = f"  --server {setup.ca_address.directory_url} --http {_format_domain_options(setup)}"
+    options = f"--server {setup.ca_address.directory_url} --http {_format_domain_options(setup)}"
     return [
-        command,
+        f"{command} \\",
         f"  --eab --kid {setup.kid} --hmac {setup.key} \\",
-        f"{options} run",
-        "# run daily from cron or a timer:",
-        *(f"# {line}" for line in (command, f"{options} renew")),
+        f"  {options} run",
+        "# run daily from cron or a timer, in place of an earlier line for this device:",
+        f"# {command} --eab {options} renew",
     ]
 
 
 def _render_dehydrated_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Use a separate configuration, because one configuration has one CA and one account."""
+    name = f"certmesh-{setup.mesh}-{setup.label}"
+    directory, state = f"/etc/dehydrated/{name}", f"/var/lib/dehydrated/{name}"
+    command = f"sudo dehydrated --config {directory}/config"
     return [
-        "sudo install -d /etc/dehydrated /var/lib/dehydrated",
-        "sudo tee /etc/dehydrated/config >/dev/null <<'END'",
+        f"sudo install -d {directory}/conf.d {state}",
+        f"# this file is rewritten each time; put your own settings in {directory}/conf.d/*.sh",
+        f"sudo install -m 600 /dev/stdin {directory}/config <<'END'",
         f"CA={setup.ca_address.directory_url}",
         f'CURL_OPTS="--cacert {setup.root_certificate_path}"',
         f"EAB_KID={setup.kid}",
@@ -226,13 +353,16 @@ def _render_dehydrated_config(setup: ACMEClientConfigParams) -> list[str]:
         "ACCOUNT_KEY_ALGO=prime256v1",
         # Older releases generate an RSA key anyway, and 4096 bits take 30 s on a small board.
         "KEYSIZE=2048",
-        "BASEDIR=/var/lib/dehydrated",
-        "WELLKNOWN=/var/lib/dehydrated",
+        f"BASEDIR={state}",
+        f"WELLKNOWN={state}",
+        f"ACCOUNTDIR={state}/accounts-{setup.kid}",
+        f"CONFIG_D={directory}/conf.d",
+        f"DOMAINS_TXT={directory}/domains.txt",
         "END",
-        f"echo {shlex.quote(' '.join(setup.names))} | sudo tee /etc/dehydrated/domains.txt",
-        "sudo dehydrated --register --accept-terms",
-        "# run daily from cron or a timer:",
-        "sudo dehydrated --cron --domains-txt /etc/dehydrated/domains.txt",
+        f"echo {shlex.quote(' '.join(setup.names))} | sudo tee {directory}/domains.txt",
+        f"{command} --register --accept-terms",
+        f"# run daily from cron or a timer; the certificate is in {state}/certs",
+        f"{command} --cron",
     ]
 
 
@@ -248,30 +378,43 @@ def _render_acme_sh_config(setup: ACMEClientConfigParams) -> list[str]:
         f"  --eab-kid {setup.kid} --eab-hmac-key {setup.key}",
         f"acme.sh --issue {home} \\",
         f"  {server} \\",
-        f"  {challenge} {_format_domain_options(setup)}",
+        f"  {challenge} {_format_domain_options(setup)} || [ $? = 2 ]  # 2: not due yet",
         "# its usual cron job skips this configuration, so also run this daily:",
         f"# acme.sh --cron {home}",
     ]
 
 
 def _render_traefik_config(setup: ACMEClientConfigParams) -> list[str]:
+    """Append to Traefik's static configuration, which cannot include another file."""
+    script = rf"""
+resolver='certificatesResolvers:
+  certmesh:
+    acme:
+      caServer: {setup.ca_address.directory_url}
+      caCertificates: [{setup.root_certificate_path}]
+      certificatesDuration: 2160
+      email: {LOCAL_EMAIL}
+      storage: /etc/traefik/certmesh.json
+      eab:
+        kid: {setup.kid}
+        hmacEncoded: {setup.key}
+      tlsChallenge: {{}}'
+base=/etc/traefik/traefik
+if grep -qs {setup.kid} $base.toml $base.yaml $base.yml; then exit 0; fi
+# append only to a block of YAML that starts in the first column and has no resolvers
+if [ -e $base.toml ] || [ -e $base.yaml ] ||
+  grep -qsiE '^[^#]*certificatesResolvers|^\.\.\.' $base.yml ||
+  grep -svE '^[[:space:]]*(#|$)|^---' $base.yml | head -n 1 | grep -q '^[ {{]'; then
+  echo "Nothing was changed. Add this resolver to Traefik's configuration, under another name" >&2
+  printf 'and with another storage file if it has a certmesh resolver:\n%s\n' "$resolver" >&2
+  exit 1
+fi
+[ -d /etc/traefik ] || install -d /etc/traefik
+umask 022
+printf '\n%s\n' "$resolver" >>$base.yml
+"""
     return [
-        "# if traefik.yml already has resolvers, add the `certmesh:` block to them instead",
-        "sudo install -d /etc/traefik",
-        "sudo tee -a /etc/traefik/traefik.yml >/dev/null <<'END'",
-        "certificatesResolvers:",
-        "  certmesh:",
-        "    acme:",
-        f"      caServer: {setup.ca_address.directory_url}",
-        f"      caCertificates: [{setup.root_certificate_path}]",
-        "      certificatesDuration: 2160",
-        f"      email: {LOCAL_EMAIL}",
-        "      storage: /etc/traefik/certmesh.json",
-        "      eab:",
-        f"        kid: {setup.kid}",
-        f"        hmacEncoded: {setup.key}",
-        "      tlsChallenge: {}",
-        "END",
+        *_render_root_script(script),
         "# restart Traefik, then set on each router: tls.certResolver = certmesh",
     ]
 
@@ -343,7 +486,7 @@ def _render_trust_store_commands(setup: ACMEClientConfigParams, client: str) -> 
         f"# {client} uses the system trust store",
         f"# On Fedora and RHEL, instead: sudo trust anchor {setup.root_certificate_path}",
         (
-            f"sudo cp {setup.root_certificate_path} "
+            f"sudo install -m 644 {setup.root_certificate_path} "
             f"/usr/local/share/ca-certificates/certmesh-{setup.mesh}.crt"
         ),
         "sudo update-ca-certificates",

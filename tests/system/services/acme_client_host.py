@@ -31,7 +31,7 @@ class AcmeClientHost:
             (place / name).mkdir(parents=True)
         (place / "etc/ssl/certs/ca-certificates.crt").touch()
         self.add_script_to_path("sudo", 'exec env "$@"')
-        for stub in ("systemctl", "getent", "sleep", "a2enmod", "a2enconf"):
+        for stub in ("systemctl", "getent", "sleep", "a2enmod", "a2enconf", "apache2ctl"):
             self.add_script_to_path(stub, "exit 0")
 
     def add_script_to_path(self, name: str, script: str) -> None:
@@ -93,8 +93,13 @@ class AcmeClientHost:
 
     def run_shell_script(self, text: str) -> None:
         """Run a shell script on this machine and assert that it succeeds."""
+        result = self.try_shell_script(text)
+        assert result.returncode == 0, (text, result.stdout, result.stderr)
+
+    def try_shell_script(self, text: str) -> subprocess.CompletedProcess[str]:
+        """Run a shell script on this machine."""
         path = f"{self.workdir / 'bin'}{os.pathsep}{os.environ['PATH']}"
-        result = subprocess.run(
+        return subprocess.run(
             ["sh", "-eu"],
             input=text,
             capture_output=True,
@@ -103,7 +108,6 @@ class AcmeClientHost:
             env={**make_env_with_library_paths(), "PATH": path, "HOME": str(self.workdir)},
             timeout=120,
         )
-        assert result.returncode == 0, (text, result.stdout, result.stderr)
 
     def verify_chain(self, chain: Path, *names: str) -> None:
         """Verify a certificate chain for each name against the mesh's root."""

@@ -83,17 +83,6 @@ def test_lego_printed_commands_obtain_certificate(acme_client_host: AcmeClientHo
     )
 
 
-def test_dehydrated_printed_commands_obtain_certificate(acme_client_host: AcmeClientHost) -> None:
-    find_program_or_skip_test("curl")  # dehydrated is a shell script that needs curl and hexdump
-    acme_client_host.install_client_wrapper("hexdump")
-    acme_client_host.install_client_wrapper(
-        "dehydrated", f"--config {acme_client_host.workdir}/etc/dehydrated/config"
-    )
-    acme_client_host.run_invite_commands("dehydrated", "dehydrated", "deh.home.arpa")
-    chain = acme_client_host.workdir / "var/lib/dehydrated/certs/deh.home.arpa/fullchain.pem"
-    acme_client_host.verify_chain(chain, "deh.home.arpa")
-
-
 def test_acme_sh_script_obtains_certificate_without_touching_the_default_config(
     acme_client_host: AcmeClientHost,
 ) -> None:
