@@ -420,42 +420,75 @@ printf '\n%s\n' "$resolver" >>$base.yml
 
 
 def _render_apache_config(setup: ACMEClientConfigParams) -> list[str]:
-    first, *others = setup.names
-    return [
-        "sudo tee /etc/apache2/conf-available/certmesh.conf >/dev/null <<'END'",
-        f"MDCertificateAuthority {setup.ca_address.directory_url}",
-        f"MDCACertificateFile {setup.root_certificate_path}",
-        f"MDExternalAccountBinding {setup.kid} {setup.key}",
-        "MDCertificateAgreement accepted",
-        f"MDContactEmail {LOCAL_EMAIL}",
-        f"MDomain {' '.join(setup.names)}",
-        "# for an existing site, remove its certificate files and keep only: SSLEngine on",
-        "<VirtualHost *:443>",
-        f"    ServerName {first}",
-        *(f"    ServerAlias {name}" for name in others),
-        "    SSLEngine on",
-        "    # replace this block with your site's DocumentRoot and its access rules",
-        "    <Location />",
-        "        Require all denied",
-        "    </Location>",
-        "</VirtualHost>",
-        "END",
-        "sudo a2enmod ssl md",
-        "sudo a2enconf certmesh",
-        "sudo systemctl restart apache2",
-        "# Apache loads new certificates on reload, so reload it now and every night",
-        "echo '30 4 * * * root systemctl reload apache2' | sudo tee /etc/cron.d/certmesh-apache",
-        "sleep 10; sudo systemctl reload apache2",
-    ]
+    """Add a site for the new names. It loads last, so that it hides none of the user's."""
+    bundle = f"/etc/apache2/certmesh-{setup.mesh}-bundle.pem"
+    script = rf"""
+names=
+for name in {shlex.join(setup.names)}; do
+  grep -RhsiE '^[[:space:]]*<?MDomain(Set)? ' /etc/apache2/*-enabled | tr ' >' '\n\n' |
+    grep -qixF "$name" || names="$names $name"
+done
+set -f; set -- $names; set +f
+[ $# != 0 ] || {{ echo "Apache already manages these names"; exit 0; }}
+site=zz-certmesh-$(echo "$1" | tr '*:' __)
+file=/etc/apache2/sites-available/$site.conf
+settings="MDCACertificateFile {bundle}
+<MDomainSet $*>
+    MDCertificateAuthority {setup.ca_address.directory_url}
+    MDExternalAccountBinding {setup.kid} {setup.key}
+    MDCertificateAgreement accepted
+    MDContactEmail {LOCAL_EMAIL}
+</MDomainSet>
+# for an existing site, remove its certificate files and keep only: SSLEngine on
+<VirtualHost *:443>
+    ServerName $1
+    ServerAlias $*
+    SSLEngine on
+    # replace this block with the DocumentRoot of your site and its access rules
+    <Location />
+        Require all denied
+    </Location>
+</VirtualHost>"
+{UNDO_FUNCTIONS}
+restarted=
+advise() {{
+  [ -z "$restarted" ] || systemctl restart apache2 || :
+  printf 'Apache did not load the change, so it was undone. Add these settings:\n%s\n' "$settings"
+  echo "They need the modules ssl and md."
+}}
+umask 022
+# Apache has one list of roots for all CAs
+cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} >{bundle}
+[ -e "$file" ] || {{ keep "$file"; printf '%s\n' "$settings" >"$file"; }}
+for module in ssl md; do
+  [ -e /etc/apache2/mods-enabled/$module.load ] ||
+    {{ a2enmod $module; on_failure "a2dismod $module"; }}
+done
+[ -e "/etc/apache2/sites-enabled/$site.conf" ] ||
+  {{ a2ensite "$site"; on_failure "a2dissite $site"; }}
+apache2ctl configtest
+restarted=yes
+systemctl restart apache2
+finish
+echo "the site is in $file"
+# Apache loads new certificates on reload, so reload it now and every night
+[ -e /etc/cron.d/certmesh-apache ] ||
+  echo '30 4 * * * root systemctl reload apache2' >/etc/cron.d/certmesh-apache
+sleep 10; systemctl reload apache2
+"""
+    return _render_root_script(script)
 
 
 def _render_uacme_config(setup: ACMEClientConfigParams) -> list[str]:
-    command = f"sudo uacme -y -a {setup.ca_address.directory_url}"
+    """Use a separate directory, because uacme keeps one account key in each."""
+    directory = f"/etc/ssl/uacme-certmesh-{setup.kid}"
+    command = f"sudo uacme -y -c {directory} -a {setup.ca_address.directory_url}"
     return [
         *_render_trust_store_commands(setup, "uacme"),
-        f"{command} -e {setup.kid}:{setup.key} new",
-        "# run this line daily from cron or a timer; it renews the certificate when due",
-        f"{command} issue {' '.join(map(shlex.quote, setup.names))}",
+        f"{command} -e {setup.kid}:{setup.key} new ||",
+        "  echo 'continuing, because the account may be from an earlier run'",
+        "# run this line daily from cron or a timer; uacme exits with 1 if no renewal is due",
+        f"{command} issue {shlex.join(setup.names)} || [ $? = 1 ]",
     ]
 
 
@@ -494,45 +527,70 @@ def _render_trust_store_commands(setup: ACMEClientConfigParams, client: str) -> 
 
 
 def _render_nginx_config(setup: ACMEClientConfigParams) -> list[str]:
-    """Return the commands that configure nginx's ACME module.
+    """Return the commands that add a server for the new names, with nginx's ACME module.
 
     They address the CA by name. Given an IP address, the module would not check the server's name.
     """
-    names = " ".join(setup.names)
-    challenge_server = [
-        "server {",
-        "    listen 80;  # for http-01 challenges",
-        f"    server_name {names};",
-        "    location / { return 301 https://$host$request_uri; }",
-        "}",
-    ]
+    challenge_server = r"""
+server {
+    listen 80;  # for http-01 challenges
+    server_name$names;
+    location / { return 301 https://\$host\$request_uri; }
+}"""
+    script = rf"""
+file=/etc/nginx/conf.d/certmesh.conf resolver=/etc/nginx/conf.d/certmesh-resolver.conf
+names= settings=
+for name in {shlex.join(setup.names)}; do
+  grep -s '^[[:space:]]*server_name ' $file | tr ' ;' '\n\n' | grep -qixF "$name" ||
+    names="$names $name"
+done
+[ -n "$names" ] || {{ echo "$file already has these names"; exit 0; }}
+# each device has one issuer
+issuer=$(grep -s '' $file |
+  awk '$1 == "acme_issuer" {{ n = $2 }} /{setup.kid}/ {{ print n; exit }}')
+if [ -z "$issuer" ]; then
+  issuer=certmesh
+  [ ! -e $file ] || issuer=certmesh_{setup.kid}
+  settings="acme_issuer $issuer {{
+    uri {setup.ca_address.directory_url};
+    ssl_trusted_certificate {setup.root_certificate_path};
+    external_account_key {setup.kid} data:{setup.key};
+    state_path /var/cache/nginx/acme-$issuer;
+    accept_terms_of_service;
+}}"
+fi
+settings="$settings
+server {{
+    listen 443 ssl;
+    server_name$names;
+    acme_certificate $issuer;
+    ssl_certificate \$acme_certificate;
+    ssl_certificate_key \$acme_certificate_key;
+    ssl_certificate_cache max=2;
+}}{challenge_server if setup.needs_challenge else ""}"
+{UNDO_FUNCTIONS}
+advise() {{
+  printf 'The change did not fit, so it was undone. Add these settings:\n%s\n' "$settings"
+}}
+count_conflicts() {{ nginx -t 2>&1 | grep -c 'conflicting server name' || :; }}
+before=$(count_conflicts)
+# unless nginx.conf names a DNS server, use the one of this machine
+if [ ! -e $resolver ] && ! grep -qs '^[[:space:]]*resolver ' /etc/nginx/nginx.conf; then
+  keep $resolver
+  awk '$1 == "nameserver" && $2 !~ /%/ {{ if ($2 ~ /:/) $2 = "[" $2 "]";
+    print "resolver " $2 ";"; exit }}' /etc/resolv.conf >$resolver
+fi
+keep $file
+printf '\n%s\n' "$settings" >>$file
+nginx -t
+[ "$(count_conflicts)" = "$before" ]
+systemctl reload nginx
+finish
+"""
     return [
         "# requires the nginx module ngx_http_acme",
         f"# nginx ignores /etc/hosts: your DNS server must resolve {setup.ca_address.host}",
-        "# unless nginx.conf names a DNS server, use the one of this machine",
-        "grep -qs '^[[:space:]]*resolver ' /etc/nginx/nginx.conf ||",
-        """  awk '$1 == "nameserver" && $2 !~ /%/ { if ($2 ~ /:/) $2 = "[" $2 "]";""",
-        """    print "resolver " $2 ";"; exit }' /etc/resolv.conf |""",
-        "  sudo tee /etc/nginx/conf.d/certmesh-resolver.conf",
-        "sudo tee /etc/nginx/conf.d/certmesh.conf >/dev/null <<'END'",
-        "acme_issuer certmesh {",
-        f"    uri {setup.ca_address.directory_url};",
-        f"    ssl_trusted_certificate {setup.root_certificate_path};",
-        f"    external_account_key {setup.kid} data:{setup.key};",
-        "    state_path /var/cache/nginx/acme-certmesh;",
-        "    accept_terms_of_service;",
-        "}",
-        "server {",
-        "    listen 443 ssl;",
-        f"    server_name {names};",
-        "    acme_certificate certmesh;",
-        "    ssl_certificate $acme_certificate;",
-        "    ssl_certificate_key $acme_certificate_key;",
-        "    ssl_certificate_cache max=2;",
-        "}",
-        *(challenge_server if setup.needs_challenge else ()),
-        "END",
-        "sudo systemctl reload nginx",
+        *_render_root_script(script),
     ]
 
 

@@ -38,12 +38,12 @@ def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str
     """Run a client's script with `tmp_path` as root directory. Return the calls of `programs`."""
     for directory in ("etc/ssl", "etc/nginx/conf.d", "usr/local/share/ca-certificates"):
         (tmp_path / directory).mkdir(parents=True, exist_ok=True)
-    stubs = "".join(f'{name}() {{ echo {name} "$@" >>calls; }}\n' for name in programs)
+    for name in programs:
+        (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@" >>calls\n')
+        (tmp_path / name).chmod(0o755)
     script = re.sub(r"(?<![\w.])/(etc|usr)/", r"\1/", render_client_file(client, SETUP))
-    prelude = "getent() { :; }\nalias update-ca-certificates=:\n"
-    subprocess.run(
-        ["sh", "-eu"], input=prelude + stubs + script, text=True, cwd=tmp_path, check=True
-    )
+    prelude = "PATH=$PWD:$PATH\ngetent() { :; }\nalias update-ca-certificates=:\n"
+    subprocess.run(["sh", "-eu"], input=prelude + script, text=True, cwd=tmp_path, check=True)
     return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
 
 
@@ -71,7 +71,7 @@ def test_nginx_script_takes_its_resolver_from_resolv_conf(
 ) -> None:
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/resolv.conf").write_text(resolv_conf)
-    run_with_stubs(tmp_path, "nginx", "systemctl")
+    run_with_stubs(tmp_path, "nginx", "nginx", "systemctl")
     written = tmp_path / "etc/nginx/conf.d"
     assert (written / "certmesh-resolver.conf").read_text() == f"resolver {resolver};\n"
     assert f"server_name {WEB} 10.0.0.5;" in (written / "certmesh.conf").read_text()

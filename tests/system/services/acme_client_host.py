@@ -26,13 +26,17 @@ class AcmeClientHost:
         self._bind_mounts: dict[str, Path] = {}
         for name in (
             *("bin", "etc/ssl/certs", "etc/caddy", "etc/dehydrated", "etc/cron.d", "var/lib"),
-            *("etc/apache2/conf-available", "usr/local/share/ca-certificates"),
+            *("etc/apache2/sites-available", "etc/apache2/sites-enabled"),
+            *("etc/nginx/conf.d", "usr/local/share/ca-certificates"),
         ):
             (place / name).mkdir(parents=True)
         (place / "etc/ssl/certs/ca-certificates.crt").touch()
         self.add_script_to_path("sudo", 'exec env "$@"')
-        for stub in ("systemctl", "getent", "sleep", "a2enmod", "a2enconf", "apache2ctl"):
+        for stub in ("systemctl", "getent", "sleep", "a2enmod", "a2dismod", "apache2ctl"):
             self.add_script_to_path(stub, "exit 0")
+        enabled = place / "etc/apache2/sites-enabled"
+        self.add_script_to_path("a2ensite", f'ln -s "../sites-available/$1.conf" {enabled}')
+        self.add_script_to_path("a2dissite", f'rm "{enabled}/$1.conf"')
 
     def add_script_to_path(self, name: str, script: str) -> None:
         """Add a shell script to this machine's PATH."""

@@ -91,6 +91,7 @@ def test_acme_sh_script_obtains_certificate_without_touching_the_default_config(
     acme_client_host.install_client_wrapper("acme.sh")
     script = acme_client_host.get_guest_invite_output("acme.sh", "sh", name)
     acme_client_host.run_shell_script(script)
+    acme_client_host.run_shell_script(script)
     chain = workdir / f".acme.sh-certmesh-pool/{name}_ecc/fullchain.cer"
     first = chain.read_bytes()
     (renewal,) = re.findall(r"^# (acme.sh --cron .*)$", script, re.MULTILINE)
@@ -175,8 +176,12 @@ def test_apache_printed_config_serves_certificate_after_reload(
     modules = Path(program).parents[1] / "lib/apache2/modules"
     skip_if_shared_libraries_missing(modules / "mod_md.so")
     acme_client_host.run_invite_commands("apache", "apache", "apache.home.arpa", "www.home.arpa")
-    site = workdir / "etc/apache2/conf-available/certmesh.conf"
-    site.write_text(site.read_text().replace("*:443>", f"*:{HTTPS}>"))
+    acme_client_host.run_invite_commands("apache", "apache", "more.home.arpa")
+    acme_client_host.run_invite_commands("apache", "apache", "more.home.arpa")
+    acme_client_host.run_invite_commands("apache", "apache-b", "second.home.arpa")
+    sites = workdir / "etc/apache2/sites-enabled"
+    for site in sites.iterdir():
+        site.write_text(site.read_text().replace("*:443>", f"*:{HTTPS}>"))
     module_names = ("mpm_event", "authz_core", "socache_shmcb", "ssl", "md")
     configuration = workdir / "apache2.conf"
     configuration.write_text(
@@ -186,14 +191,15 @@ def test_apache_printed_config_serves_certificate_after_reload(
         f"Listen 127.0.0.1:{HTTPS} https\nListen 127.0.0.1:{HTTPS + 1} http\n"
         f"MDPortMap http:{HTTPS + 1} https:{HTTPS}\nMDStoreDir {workdir}/md\n"
         f"DefaultRuntimeDir {workdir}\n"
-        f"User nobody\nGroup nogroup\nInclude {site}\n"
+        f"User nobody\nGroup nogroup\nInclude {sites}/*.conf\n"
     )
     workdir.chmod(0o755)
     command = [program, "-D", "FOREGROUND", "-f", str(configuration)]
     with run_server_process(command, workdir / "log") as pid:
-        eventually(lambda: any(workdir.glob("md/staging/*/pubcert.pem")), within_s=60)
+        eventually(lambda: len([*workdir.glob("md/staging/*/pubcert.pem")]) == 3, within_s=60)
         os.kill(pid, signal.SIGUSR1)
-        eventually(lambda: _serves_valid_certificate(acme_client_host, "www.home.arpa"))
+        names = ("www.home.arpa", "more.home.arpa", "second.home.arpa")
+        eventually(lambda: all(_serves_valid_certificate(acme_client_host, one) for one in names))
 
 
 def test_uacme_printed_commands_obtain_certificate(acme_client_host: AcmeClientHost) -> None:
@@ -204,11 +210,11 @@ def test_uacme_printed_commands_obtain_certificate(acme_client_host: AcmeClientH
     acme_client_host.add_script_to_path(
         "update-ca-certificates", f"cat {workdir}/usr/local/share/ca-certificates/* >{store}"
     )
-    acme_client_host.install_client_wrapper("uacme", f"-c {workdir}/uacme")
-    acme_client_host.run_invite_commands("uacme", "uacme", "uacme.home.arpa", "u2.home.arpa")
-    acme_client_host.verify_chain(
-        workdir / "uacme/uacme.home.arpa/cert.pem", "uacme.home.arpa", "u2.home.arpa"
-    )
+    acme_client_host.install_client_wrapper("uacme")
+    for name in ("u1.home.arpa", "u2.home.arpa", "u2.home.arpa"):
+        acme_client_host.run_invite_commands("uacme", "uacme", name)
+    (chain,) = workdir.glob("etc/ssl/uacme-certmesh-*/u1.home.arpa/cert.pem")
+    acme_client_host.verify_chain(chain, "u1.home.arpa", "u2.home.arpa")
 
 
 def test_home_assistant_printed_options_obtain_certificate(

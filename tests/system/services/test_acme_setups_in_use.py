@@ -227,3 +227,37 @@ def test_traefik_setup_adds_its_resolver_once_and_keeps_other_resolvers(
     result = host.try_shell_script(script)
     assert (result.returncode, config.read_text()) == (1, own)
     assert "caServer:" in result.stderr
+
+
+def test_apache_setup_that_does_not_load_is_undone(host: AcmeClientHost) -> None:
+    host.add_script_to_path("apache2ctl", "exit 1")
+    result = host.try_shell_script(host.get_guest_invite_output("apache", "a", "a.home.arpa"))
+    assert result.returncode == 1
+    assert "MDExternalAccountBinding" in result.stderr
+    assert not [*host.workdir.glob("etc/apache2/sites-*/*")]
+
+
+def test_nginx_setup_keeps_edits_and_is_undone_without_the_module(host: AcmeClientHost) -> None:
+    """The ACME module cannot be installed, so a stub stands in for an nginx that has it."""
+    directory = host.workdir / "etc/nginx"
+    config = directory / "conf.d/certmesh.conf"
+    (host.workdir / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
+    (directory / "nginx.conf").write_text(
+        f"pid {directory}/pid; events {{}} http {{ include {directory}/conf.d/*.conf; }}"
+    )
+    host.install_client_wrapper("nginx", f"-e stderr -c {directory}/nginx.conf")
+    result = host.try_shell_script(host.get_guest_invite_output("nginx", "n", "n1.home.arpa"))
+    assert result.returncode == 1
+    assert 'unknown directive "acme_issuer"' in result.stderr
+    assert not [*config.parent.iterdir()]
+
+    host.add_script_to_path("nginx", "exit 0")
+    host.run_invite_commands("nginx", "n", "n1.home.arpa")
+    edited = config.read_text() + "# mine\n"
+    config.write_text(edited)
+    for _ in range(2):
+        host.run_invite_commands("nginx", "n", "n2.home.arpa")
+    text = config.read_text()
+    assert text.startswith(edited)
+    assert re.findall(r"server_name (.*);", text) == ["n1.home.arpa", "n2.home.arpa"]
+    assert re.findall(r"acme_(?:issuer|certificate) (\w+)", text) == ["certmesh"] * 3
