@@ -196,7 +196,7 @@ write() {{ keep "$1"; [ -e "$1" ] || cp -p $main "$1"; cat >"$1"; }}
 printf '%s\n' "$tls" | write $dir/tls
 unfinished=
 for name; do
-  if members listen | grep "^[^/]*:$port\"" | grep -o '"host":[^]]*' | grep -qiF "\"$name\""; then
+  if members listen | grep "^[^]]*:$port\"" | grep -o '"host":[^]]*' | grep -qiF "\"$name\""; then
     members subjects | grep $kid | cut -d] -f1 | grep -qiF "\"$name\"" ||
       unfinished="$unfinished $name"
     continue
@@ -368,19 +368,26 @@ def _render_dehydrated_config(setup: ACMEClientConfigParams) -> list[str]:
 
 def _render_acme_sh_config(setup: ACMEClientConfigParams) -> list[str]:
     """Use a separate configuration, because acme.sh applies `--ca-bundle` to all CAs in one."""
-    home = f'--config-home "$HOME/.acme.sh-certmesh-{setup.mesh}"'
+    usual = f"$HOME/.acme.sh-certmesh-{setup.mesh}"
+    home = '--config-home "$certmesh_home"'
     server = f"--server {setup.ca_address.directory_url} --ca-bundle {setup.root_certificate_path}"
     challenge = "--standalone" if setup.needs_challenge else "--webroot /tmp"
     return [
         "# a separate configuration keeps this root away from the other CAs of acme.sh",
+        f'certmesh_home="{usual}"',
+        "# a configuration has one account, so a second device needs another",
+        f'if grep -rhs ^CA_EAB_KEY_ID "$certmesh_home/ca" | grep -qv {setup.kid}; then',
+        f'  certmesh_home="{usual}-{setup.kid}"',
+        "fi",
         f"acme.sh --register-account {home} \\",
         f"  {server} \\",
         f"  --eab-kid {setup.kid} --eab-hmac-key {setup.key}",
         f"acme.sh --issue {home} \\",
         f"  {server} \\",
-        f"  {challenge} {_format_domain_options(setup)} || [ $? = 2 ]  # 2: not due yet",
-        "# its usual cron job skips this configuration, so also run this daily:",
-        f"# acme.sh --cron {home}",
+        # acme.sh exits with 2 if it already has the certificate.
+        f"  {challenge} {_format_domain_options(setup)} || [ $? = 2 ]",
+        "echo 'the usual cron job skips this configuration, so also run this daily:'",
+        "echo \"acme.sh --cron --config-home '$certmesh_home'\"",
     ]
 
 

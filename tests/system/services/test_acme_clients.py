@@ -91,10 +91,11 @@ def test_acme_sh_script_obtains_certificate_without_touching_the_default_config(
     acme_client_host.install_client_wrapper("acme.sh")
     script = acme_client_host.get_guest_invite_output("acme.sh", "sh", name)
     acme_client_host.run_shell_script(script)
-    acme_client_host.run_shell_script(script)
+    repeated = acme_client_host.try_shell_script(script)
+    assert repeated.returncode == 0, repeated.stderr
     chain = workdir / f".acme.sh-certmesh-pool/{name}_ecc/fullchain.cer"
     first = chain.read_bytes()
-    (renewal,) = re.findall(r"^# (acme.sh --cron .*)$", script, re.MULTILINE)
+    renewal = repeated.stdout.splitlines()[-1]
     acme_client_host.run_shell_script(f"{renewal} --force")
     assert chain.read_bytes() != first
     acme_client_host.verify_chain(chain, name)

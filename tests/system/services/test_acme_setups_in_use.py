@@ -261,3 +261,41 @@ def test_nginx_setup_keeps_edits_and_is_undone_without_the_module(host: AcmeClie
     assert text.startswith(edited)
     assert re.findall(r"server_name (.*);", text) == ["n1.home.arpa", "n2.home.arpa"]
     assert re.findall(r"acme_(?:issuer|certificate) (\w+)", text) == ["certmesh"] * 3
+
+
+def test_acme_sh_gains_names_and_renews(host: AcmeClientHost) -> None:
+    find_program_or_skip_test("curl")
+    host.install_client_wrapper("acme.sh")
+    host.run_invite_commands("acme.sh", "sh", "sh2.home.arpa")
+    second = host.try_shell_script(host.get_guest_invite_output("acme.sh", "sh", "sh1.home.arpa"))
+    assert second.returncode == 0, second.stderr
+    host.run_invite_commands("acme.sh", "sh-b", "sh3.home.arpa")
+    (other,) = host.workdir.glob(".acme.sh-certmesh-pool-*/sh3.home.arpa_ecc/fullchain.cer")
+    host.verify_chain(other, "sh3.home.arpa")
+    chain = host.workdir / ".acme.sh-certmesh-pool/sh2.home.arpa_ecc/fullchain.cer"
+    before = chain.read_bytes()
+    host.run_shell_script(f"{second.stdout.splitlines()[-1]} --force")
+    assert chain.read_bytes() != before
+    host.verify_chain(chain, "sh1.home.arpa", "sh2.home.arpa")
+
+
+def test_uacme_gains_names_and_renews(host: AcmeClientHost) -> None:
+    """The test mounts a private system trust store, because uacme can use no other."""
+    workdir = host.workdir
+    store = workdir / "etc/ssl/certs/ca-certificates.crt"
+    host.bind_mount_file("/etc/ssl/certs/ca-certificates.crt", store)
+    host.add_script_to_path(
+        "update-ca-certificates", f"cat {workdir}/usr/local/share/ca-certificates/* >{store}"
+    )
+    host.install_client_wrapper("uacme")
+    host.run_invite_commands("uacme", "u", "u1.home.arpa")
+    script = host.get_guest_invite_output("uacme", "u", "u2.home.arpa")
+    host.run_shell_script(script)
+    host.run_invite_commands("uacme", "u-b", "u3.home.arpa")
+    (other,) = workdir.glob("etc/ssl/uacme-certmesh-*/u3.home.arpa/cert.pem")
+    host.verify_chain(other, "u3.home.arpa")
+    (chain,) = workdir.glob("etc/ssl/uacme-certmesh-*/u1.home.arpa/cert.pem")
+    before = chain.read_bytes()
+    host.run_shell_script(script.splitlines()[-1].replace(" issue ", " --force issue "))
+    assert chain.read_bytes() != before
+    host.verify_chain(chain, "u1.home.arpa", "u2.home.arpa")
