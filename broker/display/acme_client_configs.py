@@ -413,7 +413,7 @@ if [ -e $base.toml ] || [ -e $base.yaml ] ||
   grep -qsiE '^[^#]*certificatesResolvers|^\.\.\.' $base.yml ||
   grep -svE '^[[:space:]]*(#|$)|^---' $base.yml | head -n 1 | grep -q '^[ {{]'; then
   echo "Nothing was changed. Add this resolver to Traefik's configuration, under another name" >&2
-  printf 'and with another storage file if it has a certmesh resolver:\n%s\n' "$resolver" >&2
+  printf 'and with another storage file if its name is taken:\n%s\n' "$resolver" >&2
   exit 1
 fi
 [ -d /etc/traefik ] || install -d /etc/traefik
