@@ -27,6 +27,7 @@ from broker.wire.hostname import looks_like_ip_address
 CA_BUNDLE_PATH = "/etc/ssl/certmesh-bundle.pem"
 CERTBOT_UNITS = ("certbot", "certbot-renew", "snap.certbot.renew")
 """The service that renews certificates: on Debian, on Fedora and Arch, and in the snap."""
+NGINX_MODULE = "ngx_http_acme"
 PLACEHOLDER_LABEL = "NAME"
 LOCAL_EMAIL = "root@localhost"
 PLACEHOLDER_EMAIL = "admin@example.org"
@@ -595,7 +596,7 @@ systemctl reload nginx
 finish
 """
     return [
-        "# requires the nginx module ngx_http_acme",
+        f"# requires the nginx module {NGINX_MODULE}",
         f"# nginx ignores /etc/hosts: your DNS server must resolve {setup.ca_address.host}",
         *_render_root_script(script),
     ]
