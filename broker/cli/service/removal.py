@@ -23,7 +23,7 @@ from broker.runtime.paths import resolve_node_paths
 NOTES = Path("/var/lib/certmesh.removed")
 TIMER = Path("/etc/systemd/system/certmesh.timer")
 CHECK_WARNING = (
-    "certmesh: a proxy that asks this host's check refuses every request once certmesh is removed"
+    "certmesh: a proxy that asks this host's check refuses every request after this removal"
 )
 
 
