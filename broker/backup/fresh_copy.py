@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from broker import errors
@@ -28,6 +29,7 @@ from broker.wire.codec import decode_journal_record, decode_untagged_struct, enc
 from broker.wire.facts import GuestCertificateIssued, MemberEndpointOrKeyChanged
 from broker.wire.guests import MANUAL_ISSUE_METHODS
 from broker.wire.recovery_kit import format_kit_id
+from broker.wire.ssh_trust import UNCHECKED
 
 LOCAL_COPIES = "backup-copies"
 DIRECTORY = "backup-offer"
@@ -110,7 +112,8 @@ def find_urgency(backups: BackupState, offered: HeldCopy) -> Urgency:
         for row in backups.ledger.list_audit_rows(backlog.sequence, ROWS_PER_CHECK):
             backlog.urgency = min(backlog.urgency, _classify(backups, row))
             backlog.sequence = row.sequence
-    return backlog.urgency if _hash_keys(backups) == copies.saved.keys else Urgency.MINUTE
+    is_same = (_hash_keys(backups), _hash_setup(backups)) == (copies.saved.keys, copies.saved.setup)
+    return backlog.urgency if is_same else Urgency.MINUTE
 
 
 def _classify(backups: BackupState, row: JournalRow) -> Urgency:
@@ -145,6 +148,18 @@ def _hash_keys(backups: BackupState) -> str:
     return digest.hexdigest()
 
 
+def _hash_setup(backups: BackupState) -> str:
+    """Hash what a restore reads from this host's reports. Changing that adds no journal row."""
+    node = backups.node
+    row = node.deployments.get(node.membership.member_id) if node.membership else None
+    if row is None or row.host is None or row.host.ssh == UNCHECKED:  # it has only just started
+        return backups.copies.saved.setup
+    services = [(one.label, one.place, one.probes, one.setup) for one in row.reports]
+    allowed = row.host.ssh.allow if row.host.ssh else None
+    setup = (services, allowed, row.host.check_sites, row.host.check_listen)
+    return hashlib.sha256(msgpack.encode(setup)).hexdigest() if any(setup) else ""
+
+
 def _is_due(backups: BackupState, now: UnixSeconds) -> bool:
     offered, saved = get_offered(backups), backups.copies.saved
     if offered is None:
@@ -163,11 +178,11 @@ def _start(backups: BackupState, now: UnixSeconds) -> None:
     params = file.BackupParams(str(path), now, work_directory=str(directory))
     backups.core.background.run_in_dedicated_thread(
         partial(schedule.write_staged, backups, params),
-        partial(_sign, backups, _hash_keys(backups)),
+        partial(_sign, backups, _hash_keys(backups), _hash_setup(backups)),
     )
 
 
-def _sign(backups: BackupState, keys: str, _batch: Batch, outcome: object) -> None:
+def _sign(backups: BackupState, keys: str, setup: str, _batch: Batch, outcome: object) -> None:
     if not isinstance(outcome, file.StagedBackup):
         _record_failure(backups, outcome)
         return
@@ -180,7 +195,7 @@ def _sign(backups: BackupState, keys: str, _batch: Batch, outcome: object) -> No
     signed = backup_format.SignedHeader(outcome.header, signature)
     backups.core.background.run_in_dedicated_thread(
         partial(_finalize, Path(outcome.staged), header, signed),
-        partial(_record_copy, backups, keys, header.pin),
+        partial(_record_copy, backups, keys, setup, header.pin),
     )
 
 
@@ -203,7 +218,9 @@ def _finalize(
     )
 
 
-def _record_copy(backups: BackupState, keys: str, pin: str, batch: Batch, outcome: object) -> None:
+def _record_copy(
+    backups: BackupState, keys: str, setup: str, pin: str, batch: Batch, outcome: object
+) -> None:
     if not isinstance(outcome, HeldCopy):
         _record_failure(backups, outcome)
         return
@@ -213,7 +230,8 @@ def _record_copy(backups: BackupState, keys: str, pin: str, batch: Batch, outcom
     copies.retry_delay_ms = 0
     earlier = logic.list_recent(copies.saved.spent, outcome.created_at)
     spent = (*earlier, logic.Spending(outcome.created_at, outcome.size_bytes))
-    _save(backups, batch, replace(copies.saved, offered=outcome, keys=keys, pin=pin, spent=spent))
+    saved = replace(copies.saved, offered=outcome, keys=keys, setup=setup, pin=pin, spent=spent)
+    _save(backups, batch, saved)
 
 
 def _record_failure(backups: BackupState, outcome: object) -> None:

@@ -34,7 +34,8 @@ class SavedCopies(Body, frozen=True):
     """What the primary stores about the members' copies in the ledger's node-local state.
 
     `keepers` are the member IDs that it chose in `term`. `pin` and `keys` identify the CA and the
-    key files in the `offered` copy. `spent` lists that copy and those of the day before it.
+    key files in the `offered` copy, and `setup` this host's services and SSH rules in it. `spent`
+    lists that copy and those of the day before it.
     """
 
     keepers: tuple[str, ...] = ()
@@ -43,6 +44,7 @@ class SavedCopies(Body, frozen=True):
     pin: str = ""
     keys: str = ""
     spent: tuple[Spending, ...] = ()
+    setup: str = ""
 
 
 class Backlog(msgspec.Struct):

@@ -62,7 +62,8 @@ def describe(row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
     service, _, host = row.subject.rpartition("@")
     summary = (
         f"restoring {host} revoked the certificate of its service {service}, and nothing renews "
-        f"it; to bring the service back, run these commands on {host}"
+        f"it; `certmesh host show {host}` lists the steps for the whole host, or for this service "
+        f"alone, run these commands on {host}"
     )
     return summary, (row.kept, row.lost)
 

@@ -18,7 +18,13 @@ from broker.settings.loading import load_settings
 from broker.settings.sections import Settings
 from broker.text import abbreviate_list, replace_unprintable, truncate
 from broker.units import UnixSeconds
-from broker.wire.deployments import CHECK_SITES_MAX, HOST_PROBLEMS_MAX, Duties, HostReport
+from broker.wire.deployments import (
+    CHECK_SITES_MAX,
+    DEFAULT_CHECK_ADDRESS,
+    HOST_PROBLEMS_MAX,
+    Duties,
+    HostReport,
+)
 from broker.wire.ids import Service
 from broker.wire.problems import Action, HealthProblem, Problem, build_problem
 from broker.wire.problems import ProblemCode as Code
@@ -56,6 +62,7 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         has_probes=bool(saved.renewal.probe),
         has_check=bool(saved.listen.check),
         check_sites=saved.check.sites[:CHECK_SITES_MAX],
+        check_listen="" if saved.listen.check == DEFAULT_CHECK_ADDRESS else saved.listen.check,
         often_off=settings.health.often_off,
         is_stalled=bool(checkers) and checkers <= {problem.subject for problem in lasting},
         problems=tuple(problems),

@@ -4,12 +4,16 @@ Duties follow from a host's reports. The primary journals them for its standbys,
 without ever having heard from the host. A backup needs no record, because it has the reports.
 """
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from broker.clock import boottime_ms
 from broker.core.batch import Batch
 from broker.core.logic.write_limits import RateQuota
+from broker.ledger.ledger import Ledger
 from broker.node import standby_levels
+from broker.node.logic.deployments import DeploymentTable
 from broker.node.logic.presence import MISSED_RUNS_MAX, MemberPresence
 from broker.node.state import NodeState
 from broker.units import Millis, UnixSeconds
@@ -36,16 +40,28 @@ def get(node: NodeState, member_id: str) -> Duties:
         ssh = beat.ssh if beat else None
     if record and ssh == UNCHECKED:  # the host has only just started
         return record.duties
-    duties = _build_from_reports(node, member_id, beat, ssh)
+    duties = _build_from_reports(node.deployments, member_id, beat, ssh)
     return duties if _has_any(duties) else NONE
 
 
+def read_from_backup(ledger: Ledger, reports: DeploymentTable, member_id: str) -> Duties:
+    """Return the duties of the host that made a backup."""
+    ssh = reports.get_host(member_id).ssh
+    duties = _build_from_reports(reports, member_id, None, ssh)
+    if ssh not in {None, UNCHECKED}:
+        return duties
+    # A standby's own report lacks SSH, but its primary has recorded that.
+    records = {record.member_id: record.duties for record in _iter_records(ledger, 0)}
+    had = records.get(member_id, duties)
+    return replace(duties, ssh=had.ssh, ssh_logins=had.ssh_logins, ssh_allow=had.ssh_allow)
+
+
 def _build_from_reports(
-    node: NodeState, member_id: str, beat: MemberPresence | None, ssh: SSHHostReport | None
+    reports: DeploymentTable, member_id: str, beat: MemberPresence | None, ssh: SSHHostReport | None
 ) -> Duties:
-    host = node.deployments.get_host(member_id)
+    host = reports.get_host(member_id)
     return Duties(
-        services=_list_services(node, member_id),
+        services=_list_services(reports, member_id),
         host=host.has_probes or host.has_hooks or bool(beat and beat.served == "served"),
         ssh=ssh is not None,
         ssh_logins=ssh is not None and ssh.accepts_users,
@@ -54,11 +70,12 @@ def _build_from_reports(
         check_sites=host.check_sites,
         often_off=host.often_off,
         ssh_allow=(ssh.allow or ()) if ssh else (),
+        check_listen=host.check_listen,
     )
 
 
-def _list_services(node: NodeState, member_id: str) -> tuple[str, ...]:
-    row = node.deployments.get(member_id)
+def _list_services(reports: DeploymentTable, member_id: str) -> tuple[str, ...]:
+    row = reports.get(member_id)
     if not row:
         return ()
     probed = (report.label for report in row.reports if report.state == "served")
@@ -76,13 +93,18 @@ def read_journal(node: NodeState) -> dict[str, MemberDutiesChanged]:
         return index.records
     if ledger.get_row_hash_at_sequence(index.sequence) != index.hash:  # a rollback or a merge
         index.records, index.sequence = {}, 0
-    for payload in ledger.list_payloads("member.duties_changed", index.sequence):
-        record = decode_journal_record(payload)
-        assert isinstance(record, MemberDutiesChanged)
+    for record in _iter_records(ledger, index.sequence):
         index.records[record.member_id] = record
         index.since_ms = index.since_ms or boottime_ms()
     index.sequence, index.hash = head.sequence, head.hash
     return index.records
+
+
+def _iter_records(ledger: Ledger, after: int) -> Iterator[MemberDutiesChanged]:
+    for payload in ledger.list_payloads("member.duties_changed", after):
+        record = decode_journal_record(payload)
+        assert isinstance(record, MemberDutiesChanged)
+        yield record
 
 
 def journal_changes(node: NodeState, batch: Batch, now_ms: Millis, now: UnixSeconds) -> None:

@@ -45,12 +45,14 @@ from broker.election.phases import Phase
 from broker.failover.post_restore import LOCAL_RESTORED
 from broker.failover.role import LOCAL_ELECTION
 from broker.failover.state import RestoreMarker
+from broker.host.addresses import detect_addresses, is_local_address
 from broker.ledger.ledger import Ledger
 from broker.ledger.rows import MeshRow
 from broker.ledger.sqlite.file import assign_new_incarnation_id
+from broker.node import duties
 from broker.node.deployments import load_saved_reports
 from broker.node.membership import read_membership, write_membership
-from broker.oneshot import backup_contents, backup_origin, restore_steps
+from broker.oneshot import backup_contents, backup_origin
 from broker.oneshot.create import move_aside_interrupted_setup_files
 from broker.oneshot.json_command import run_json_command
 from broker.pki import backup_format, seal_format
@@ -66,9 +68,10 @@ from broker.text import EncodingError, decode_text
 from broker.wire.backup import BackupOrigin, RestoreParams, RestoreResult
 from broker.wire.base import RedactedRepr
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
+from broker.wire.hostname import is_ip_address
 from broker.wire.node import Membership
 from broker.wire.recovery_kit import format_kit_id
-from broker.wire.replacement import ServiceSteps
+from broker.wire.replacement import ReplacementStep, ServiceSteps, format_step
 
 WORKDIR_PREFIX = "restoring-"
 SETTINGS_BYTES_MAX = 1_048_576
@@ -99,7 +102,7 @@ class ExtractedBackup(RedactedRepr, msgspec.Struct, frozen=True):
     members: int
     has_root_key: bool
     services: tuple[ServiceSteps, ...]
-    steps: tuple[str, ...]
+    steps: tuple[ReplacementStep, ...]
     origin: BackupOrigin
 
 
@@ -181,9 +184,7 @@ def _verify_extracted_files(
             has_root_key = bool(
                 vault.sealed.root_key_copies or ledger.get_shared_root_key(mesh.pin)
             )
-            own = ledger.member(membership.member_id)
-            assert own is not None
-            services = replacement.iter_services(ledger, load_saved_reports(ledger), mesh, own)
+            lost = _read_lost_host(ledger, mesh, membership.member_id)
             return ExtractedBackup(
                 workdir,
                 header,
@@ -194,14 +195,33 @@ def _verify_extracted_files(
                 rows,
                 members,
                 has_root_key,
-                tuple(services),
-                tuple(restore_steps.iter_steps(ledger, own, vault.sealed)),
+                tuple(replacement.iter_services(lost)),
+                _list_steps(lost, vault.sealed),
                 origin,
             )
     except errors.LedgerDamagedError as error:
         raise errors.BackupRejectedError(
             f"the journal in this backup is damaged: {error.detail}"
         ) from None
+
+
+def _read_lost_host(ledger: Ledger, mesh: MeshRow, member_id: str) -> replacement.LostHost:
+    member, reports = ledger.member(member_id), load_saved_reports(ledger)
+    assert member is not None
+    had = duties.read_from_backup(ledger, reports, member_id)
+    return replacement.LostHost(ledger, mesh, member, reports, had)
+
+
+def _list_steps(
+    lost: replacement.LostHost, sealed: seal_format.SealedKeys
+) -> tuple[ReplacementStep, ...]:
+    addresses = filter(is_ip_address, lost.member.sans)
+    return replacement.list_restore_steps(
+        lost,
+        gone=[address for address in addresses if not is_local_address(address)],
+        addresses=detect_addresses(),
+        has_machine_slots=bool(sealed.list_key_slots_of_kinds("systemd", "totp", "peer")),
+    )
 
 
 def _install_restored_files(
@@ -247,7 +267,10 @@ def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
             sequence=header.sequence,
             services=backup.services,
         )
+        own = ledger.member(backup.membership.member_id)
+        assert own is not None
         ledger.begin()
+        ledger.set_local_value(*replacement.encode_saved_steps(own, backup.steps))
         ledger.set_local_value(LOCAL_RESTORED, encode_untagged_struct(marker))
         ledger.set_local_value(
             LOCAL_ELECTION,
@@ -305,9 +328,14 @@ def _build_result_from_backup(
         settings=_read_settings_file(backup),
         has_root_key=backup.has_root_key,
         services=backup.services,
-        steps=backup.steps,
+        steps=tuple(format_step(step) for step in backup.steps if not _is_for_service(step)),
+        replacement=backup.steps,
         origin=backup.origin,
     )
+
+
+def _is_for_service(step: ReplacementStep) -> bool:
+    return step.command.startswith("certmesh cert ")
 
 
 def _read_settings_file(backup: ExtractedBackup) -> str:

@@ -7,7 +7,7 @@ from msgspec import Meta
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
-from broker.wire.replacement import ServiceSteps
+from broker.wire.replacement import ReplacementStep, ServiceSteps
 
 BackupOrigin = Literal["secret", "fingerprint", "unknown"]
 FILE_MAGIC = b"certmesh backup\x00"
@@ -128,8 +128,10 @@ class RestoreResult(Body, frozen=True):
     `opened` is false if no kit was given, in which case `rows` and `members` are unknown. `unlocks`
     is true if the CA will unlock automatically. `settings` is the backed-up node's settings file.
     `next_pin` is the pin of the next CA if a rollover was in progress. `has_root_key` is null
-    unless the backup was opened. `services` are the host's own, which a restore revokes. `steps`
-    says what else to set up again. `origin` is what proves that the CA is the kit owner's.
+    unless the backup was opened. `origin` is what proves that the CA is the kit owner's.
+
+    `replacement` lists, in order, the commands that give the new machine what the old one had.
+    `services` repeats those for the host's services, which a restore revokes, and `steps` the rest.
     """
 
     mesh_id: Hex
@@ -152,6 +154,7 @@ class RestoreResult(Body, frozen=True):
     kit_id: Text = ""
     steps: tuple[str, ...] = ()
     origin: BackupOrigin = "unknown"
+    replacement: tuple[ReplacementStep, ...] = ()
 
 
 class DestroyParams(Body, frozen=True):

@@ -81,6 +81,8 @@ CheckSites = Annotated[
     tuple[Annotated[str, Meta(max_length=280)], ...], Meta(max_length=CHECK_SITES_MAX)
 ]
 """The first sites of a host's revocation check, for the machine that replaces it."""
+CheckAddress = Annotated[str, Meta(max_length=280)]
+DEFAULT_CHECK_ADDRESS = "127.0.0.1:7649"
 
 
 class HostReport(Body, frozen=True):
@@ -91,7 +93,8 @@ class HostReport(Body, frozen=True):
     that only it can see, and `audience` is then a checksum of its own notification targets.
     `has_open_site` means that a site of its revocation check admits revoked certificates, and
     `has_verified_sites` that all have recently refused one. Only the primary sets `ssh`, because it
-    sends no heartbeats. `has_hooks` means that a hook deploys its own certificate.
+    sends no heartbeats. `has_hooks` means that a hook deploys its own certificate. `check_listen`
+    is the check's address, unless that is the default.
     """
 
     has_probes: bool = False
@@ -105,6 +108,7 @@ class HostReport(Body, frozen=True):
     check_sites: CheckSites = ()
     ssh: SSHHostReport | None = None
     has_hooks: bool = False
+    check_listen: CheckAddress = ""
 
 
 class Duties(Body, frozen=True):
@@ -122,6 +126,7 @@ class Duties(Body, frozen=True):
     often_off: bool = False
     ssh_allow: Annotated[tuple[AllowedRole, ...], Meta(max_length=ALLOW_MAX)] = ()
     check_sites: CheckSites = ()
+    check_listen: CheckAddress = ""
 
 
 class DeploymentExchange(Body, frozen=True):

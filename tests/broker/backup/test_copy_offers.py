@@ -18,14 +18,16 @@ from broker.oneshot.destroy import destroy_mesh
 from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import DestroyParams
 from broker.wire.backup_copies import CopyReport, GetBackupCopies, SetBackupCopies
+from broker.wire.base import Ack
 from broker.wire.deployments import HostReport
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.failover import ListMergeConflictReviews, PromoteNode, RemoveStandby
 from broker.wire.ids import Service
 from broker.wire.problems import HealthProblem
 from broker.wire.recovery_kit import SetRootKeyAccess
-from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
-from broker.wire.roster import RecordHeartbeat, RevokeMember
+from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, ReportOwnCertificate
+from broker.wire.roster import GetMember, RecordHeartbeat, RevokeMember
+from broker.wire.ssh_trust import UNCHECKED, AllowedRole, SSHHostReport
 from tests.support.mesh import backup_helpers, guest_helpers, rollover_steps
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import PASSPHRASE, make_csr
@@ -170,6 +172,26 @@ def test_renewal_restart_and_absent_keeper_change_nothing(mesh):
     mesh.run(30_000)
     assert get_offered(mesh["atlas"].broker) == before
     assert (mesh.list_holders(), list_failing(mesh)) == ({"birch", "cedar"}, [])
+
+
+def test_changed_ssh_rules_reach_the_copy_but_a_restart_does_not(mesh):
+    def report(ssh):
+        atlas = mesh["atlas"]
+        own = (atlas.peer.serial, wall_clock_s(), atlas.peer.not_after, "installed", "")
+        atlas.ask(Service.RENEWAL, ReportOwnCertificate(True, *own, ssh=ssh, deployments=()), Ack)
+        mesh.run(20_000)
+        return mesh.wait_for_copies()
+
+    def allow(role):
+        return SSHHostReport("served", accepts_users=True, allow=(AllowedRole("root", role),))
+
+    first, second = report(allow("everyone")), report(allow("admins"))
+    assert first.sequence == second.sequence
+    assert first.digest != second.digest
+    assert report(UNCHECKED) == report(allow("admins")) == second
+    atlas = rebuild(mesh, second.path)
+    steps = send(atlas, GetMember("atlas")).predecessor
+    assert [step.command for step in steps] == ["certmesh ssh enable --allow root=admins"]
 
 
 def test_long_absent_keeper_gives_way_to_a_host_that_stays_on(mesh, monkeypatch):

@@ -13,6 +13,7 @@ from broker.wire.base import Ack
 from broker.wire.deployments import DeploymentReport
 from broker.wire.ids import Service
 from broker.wire.renewal import ReportOwnCertificate
+from broker.wire.replacement import ServiceSetup
 from broker.wire.ssh_trust import AllowedRole, SSHHostReport
 from tests.support.cli.real_console import running_console
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
@@ -132,3 +133,31 @@ def test_list_outlives_revocation_and_rejoining(make_mesh, certmesh, home):
         mesh.join("cedar", 9, rejoin=True)
         assert run("host show cedar --json").body["predecessor"] == before
         assert PLACE in run("host show cedar").out
+
+
+def test_server_with_several_certificates_gets_all_files_before_its_first_reload(
+    make_mesh, certmesh, home
+):
+    units = {"app": "nginx", "mail": "postfix", "wiki": "nginx.service"}
+    mesh = make_mesh("cedar")
+    atlas = ("--home", str(home / "atlas"), "--yes")
+    with running_console(mesh["atlas"].broker):
+        for label in units:
+            grant = f"cert grant {label} --to cedar --name {label}.home.arpa"
+            assert certmesh(*atlas, *grant.split()).status == Exit.OK
+        mesh["cedar"].deployments = tuple(
+            DeploymentReport(
+                label,
+                "installed",
+                place=f"/srv/{label}",
+                setup=ServiceSetup(has_copies=True, units=(unit,), key="rsa2048"),
+            )
+            for label, unit in units.items()
+        )
+        mesh["cedar"].report_own_certificate()
+        mesh.run(20_000)
+        steps = certmesh(*atlas, "host", "show", "cedar", "--json").body["replacement"]
+    assert [step["command"] for step in steps if step["place"] == "host"] == [
+        "certmesh cert add wiki --to /srv/wiki --key rsa2048",
+        *(f"certmesh cert add {s} --to /srv/{s} --key rsa2048 --reload {units[s]}" for s in units),
+    ]

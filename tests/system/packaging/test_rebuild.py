@@ -20,6 +20,18 @@ VERIFY = (
     "openssl verify -crl_check -CAfile ca.pem -CRLfile crl.pem /root/device.pem 2>&1 || true"
 )
 USB_FILE = "/root/usb/home.cmbackup"
+SERVER = ("nginx", "openssh-server")
+OPEN_SITE = """server {{
+    listen 443 ssl;
+    server_name {0}-wiki.home.arpa;
+    ssl_certificate /etc/ssl/certmesh/wiki/fullchain.pem;
+    ssl_certificate_key /etc/ssl/certmesh/wiki/key.pem;
+    return 200;
+}}
+server {{ listen 127.0.0.1:2283; return 200; }}
+"""
+SITES = "/etc/nginx/conf.d/sites.conf"
+SSH = "ssh -i /root/ann -o BatchMode=yes -o StrictHostKeyChecking=yes -o HostKeyAlias={} {} id -un"
 
 
 @pytest.fixture
@@ -34,16 +46,24 @@ def run_step(site, name, step, copy=""):
     return output
 
 
-def lose_primary(site):
-    def have_current_copies():
-        holders = site.ask("atlas", "backup copies")["copies"]["holders"]
-        assert [one["host"] for one in holders if one["is_current"]] == ["birch", "cedar"], holders
-        return True
+def paste(site, name, printed):
+    """Run the printed commands once, without a terminal. Each must succeed."""
+    commands = re.findall(r"^  (?:sudo )?(certmesh .*)", printed, re.MULTILINE)
+    assert commands, printed
+    site.sh(name, "\n".join(("set -x", *commands)))
 
-    eventually(have_current_copies, within_s=COPY_DELAY_S)
+
+def has_current_copies(site):
+    holders = site.ask("atlas", "backup copies")["copies"]["holders"]
+    assert [one["host"] for one in holders if one["is_current"]] == ["birch", "cedar"], holders
+    return True
+
+
+def lose_primary(site, *packages):
+    eventually(lambda: has_current_copies(site), within_s=COPY_DELAY_S)
     assert "copied to birch" in site.sh("atlas", "certmesh status || true")
     site.hosts["atlas"].power_off()
-    site.add_machine("atlas")  # with another address
+    site.add_machine("atlas", *packages)  # with another address
 
 
 def fetch_copy(site):
@@ -127,8 +147,8 @@ def test_seven_changes_survive_the_loss_of_the_only_key_holder(site):
     eventually(lambda: "certificate revoked" in site.sh("dune", VERIFY, phone), within_s=HEAL_S)
     assert "certificate revoked" in site.sh("dune", VERIFY, tablet)
 
-    (advice,) = re.findall(r"certmesh .*", printed.partition("to finish:")[2])
-    site.sh("atlas", advice.replace("NEW_IP", site.addresses["atlas"]) + " --yes")
+    paste(site, "atlas", printed.partition("to finish")[2])
+    assert site.addresses["atlas"] in site.ask("atlas", "host show atlas")["member"]["sans"]
     site.wait_until_healthy()
     for step in read_runbook_scenario_commands("no-standby")[2:]:
         run_step(site, "atlas", step)
@@ -150,3 +170,66 @@ def test_older_backup_opens_a_gap_that_leads_to_the_newer_copy(site):
     restore(site, read_file(site, "birch", newer["path"]), kit)
     site.sh("atlas", "certmesh device show phone")
     renew_at_new_address(site, "birch")
+
+
+def set_up_server(site, name):
+    """Give a host an SSH login and two nginx sites, one protected. Return nginx's configuration."""
+    for label in ("app", "wiki"):
+        site.sh("atlas", f"certmesh cert grant {label} --to {name} --name {name}-{label}.home.arpa")
+        site.sh(name, f"certmesh cert add {label} --to /etc/ssl/certmesh/{label} --reload nginx")
+    check = f"--enable --listen 127.0.0.1:7700 --for nginx --site {name}-app.home.arpa"
+    check += " --backend 2283"
+    configuration = OPEN_SITE.format(name) + site.sh(name, f"certmesh trust check {check} --yes")
+    site.sh(name, f"cat >{SITES}; systemctl reload nginx", configuration)
+    for service in ("app", "wiki"):
+        site.sh(name, f"certmesh cert edit {service} --probe 443")
+    site.sh(name, "certmesh ssh enable --allow root=everyone --yes")
+    return configuration
+
+
+def check_server(site, name):
+    def get_answers():
+        return [
+            site.fetch(device, name, f"{name}-{service}.home.arpa")
+            for device, service in (("laptop", "wiki"), ("laptop", "app"), ("phone", "app"))
+        ]
+
+    eventually(lambda: get_answers() == ["200", "200", "403"], within_s=HEAL_S)
+    login = SSH.format(f"{name}.home.internal", site.addresses[name])
+    assert site.sh("cedar", login).strip() == "root"
+
+
+def test_printed_steps_bring_back_sites_and_logins_after_a_restore_and_a_rejoin(site):
+    kit = site.create_mesh(*SERVER)
+    configurations = {name: set_up_server(site, name) for name in ("atlas", "birch")}
+    key = site.sh("cedar", "ssh-keygen -q -t ed25519 -N '' -f /root/ann; cat /root/ann.pub")
+    site.sh("atlas", "cat >/root/ann.pub; certmesh ssh sign ann /root/ann.pub --role admins", key)
+    site.sh("cedar", "cat >/root/ann-cert.pub", site.sh("atlas", "cat /root/ann-cert.pub"))
+    site.sh("cedar", "certmesh ssh enable --yes")
+    for device in ("laptop", "phone"):
+        site.make_device(device)
+    site.sh("atlas", "certmesh device revoke phone --yes")
+    eventually(lambda: has_current_copies(site), within_s=COPY_DELAY_S)
+    for name in configurations:  # this adds no journal row, and must reach the copies anyway
+        site.sh(name, "certmesh ssh enable --allow root=admins --yes")
+        check_server(site, name)
+
+    lose_primary(site, *SERVER)
+    bring_backup(site, fetch_copy(site), kit)
+    site.sh("atlas", f"cat >{SITES}", configurations["atlas"])
+    restoring, starting, *_ = read_runbook_scenario_commands("no-standby")
+    printed = run_step(site, "atlas", restoring)
+    run_step(site, "atlas", starting)
+    paste(site, "atlas", printed.partition("to finish")[2])
+    check_server(site, "atlas")
+    site.wait_until_healthy()
+
+    site.hosts["birch"].power_off()
+    site.add_machine("birch", *SERVER)
+    site.sh("birch", f"cat >{SITES}", configurations["birch"])
+    done = site.hosts["atlas"].run("certmesh", "invite", "create", "birch", "--rejoin", "--yes")
+    site.sh("birch", f"certmesh join '{done.stdout.strip()}' --yes; certmesh up --timeout 3m")
+    for name, part in zip(("atlas", "birch"), done.stderr.split("on the new machine"), strict=True):
+        paste(site, name, part)
+    check_server(site, "birch")
+    site.wait_until_healthy()

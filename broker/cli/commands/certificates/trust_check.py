@@ -35,11 +35,11 @@ from broker.host import listeners
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
+from broker.wire.deployments import DEFAULT_CHECK_ADDRESS
 from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
 from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 
-DEFAULT_ADDRESS = "127.0.0.1:7649"
 EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
 NGINX_CONFIG = Path("/etc/nginx/nginx.conf")
 OPEN_TIMEOUT_MS = 10_000
@@ -85,7 +85,7 @@ class TrustCheckResult(msgspec.Struct, frozen=True):
     help="Permit only this device or service, or member:HOST. Repeatable (default: all).",
 )
 @click.option(
-    "--listen", metavar="[ADDRESS:]PORT", help=f"With --enable (default: {DEFAULT_ADDRESS})."
+    "--listen", metavar="[ADDRESS:]PORT", help=f"With --enable (default: {DEFAULT_CHECK_ADDRESS})."
 )
 @pass_session
 def check(
@@ -238,7 +238,7 @@ def _format_with_listen(ctx: CLIContext, listen: str) -> str:
 def _choose_address(ctx: CLIContext, listen: str | None) -> str:
     if listen:
         return _parse_address(listen, "--listen")
-    return ctx.settings.listen.check or DEFAULT_ADDRESS
+    return ctx.settings.listen.check or DEFAULT_CHECK_ADDRESS
 
 
 def _change_settings(

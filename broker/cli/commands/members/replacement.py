@@ -8,7 +8,10 @@ from broker.wire.console_api import CreateInviteBody
 from broker.wire.replacement import ReplacementStep, format_step
 from broker.wire.roster import GetMember, MemberView
 
-HEADINGS = {"key-holder": "on a key holder:", "host": "on the new machine:"}
+HEADINGS = {
+    "key-holder": "on a key holder:",
+    "host": "on the new machine, once it has your programs and their configuration:",
+}
 
 
 def note_what_rejoining_ends(ctx: CLIContext, invite: CreateInviteBody) -> None:

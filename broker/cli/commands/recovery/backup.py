@@ -352,15 +352,10 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
             "its ledger is now a file; when it is the primary, start each standby, and then:"
         )
         screen.line("  remove the `database` line from its certmesh.toml, and restart it")
-    if info.services:
-        screen.line("when it is the primary, bring back the services that you still use:")
-    for steps in info.services:
-        screen.line(f"  {format_step(steps.grant)}")
-        screen.line(f"  {format_step(steps.deploy)}")
-    if info.steps:
-        screen.line("to finish:")
-    for step in info.steps:
-        screen.line(f"  {step}")
+    if info.replacement:
+        screen.line("to finish, once the node is up and your programs have their configuration:")
+    for step in info.replacement:
+        screen.line(f"  {format_step(step)}")
 
 
 def _describe_backup_contents(info: RestoreResult) -> str:
