@@ -107,6 +107,7 @@ def _build_order(request: wire.GrantDashboardAccess) -> IssueGuestCertificate:
         "made",
         request.operator,
         person=request.owner,
+        file_format="p12",
     )
 
 

@@ -5,6 +5,8 @@ overdue a month before it expires. An automatically renewed one is overdue when 
 by a tenth of its lifetime.
 """
 
+from typing import get_args
+
 import msgspec
 
 from broker.ledger import inventory
@@ -13,6 +15,7 @@ from broker.node.state import NodeState
 from broker.policy import renewal_schedule
 from broker.renewal.deployed_certificates import list_certificates_in_use
 from broker.units import UnixSeconds
+from broker.wire.guests import FileFormat
 from broker.wire.inventory import HolderKind
 from broker.wire.problems import Action
 
@@ -77,7 +80,15 @@ def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
             f"certmesh device probe {row.holder}", advice="install its newest certificate, then run"
         )
     if row.way == "csr":
-        return Action(f"certmesh device sign {row.holder} CSR")
+        return Action(f"certmesh device sign {row.holder} CSR{_advise_format(node, row)}")
     if row.way == "made":
-        return Action(f"certmesh device make {row.holder}")
+        return Action(f"certmesh device make {row.holder}{_advise_format(node, row)}")
     return Action(f"certmesh device show {row.holder}")
+
+
+def _advise_format(node: NodeState, row: inventory.InventoryRow) -> str:
+    """Return the option that saves the next certificate like this one, unless it needs none."""
+    certificate = node.ledger.get_guest_certificate(row.serial)
+    saved_as = certificate.file_format if certificate else ""
+    needs_option = saved_as in get_args(FileFormat) and saved_as not in {"", "pem"}
+    return f" --format {saved_as}" if needs_option else ""

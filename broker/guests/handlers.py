@@ -95,6 +95,7 @@ def get_guest(
         follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
         allows_wildcards=mesh.policy.wildcards,
         key_type=_read_key_type(certificates[0]) if certificates else "",
+        file_format=certificates[0].file_format if certificates else "",
     )
 
 
@@ -142,7 +143,12 @@ def sign_guest_csr(
         guests.ledger, batch, AccessKind.DEVICE, request.label, request.person, request.operator
     )
     order = GuestCertificateParams(
-        csr, guest.names, request.way, operator=request.operator, is_new_guest=existing is None
+        csr,
+        guest.names,
+        request.way,
+        operator=request.operator,
+        is_new_guest=existing is None,
+        file_format=request.file_format,
     )
     issued = issue_guest_certificate(guests, batch, caller, guest, order)
     problems = (

@@ -36,6 +36,7 @@ class GuestCertificateParams(msgspec.Struct, frozen=True):
         order_id: The ACME order that this certificate fulfills, if any.
         is_new_guest: This request created the guest, so its names have just been checked.
         dns_common_name: Give a member's service a DNS name as its common name, not its label.
+        file_format: The format in which the operator saves the certificate, if that is known.
     """
 
     request: CertificateRequest
@@ -47,6 +48,7 @@ class GuestCertificateParams(msgspec.Struct, frozen=True):
     order_id: str = ""
     is_new_guest: bool = False
     dns_common_name: bool = False
+    file_format: str = ""
 
 
 def issue_guest_certificate(
@@ -113,6 +115,7 @@ def issue_guest_certificate(
         certificate=leaf,
         way=order.way,
         order_id=order.order_id,
+        file_format=order.file_format,
     )
     batch.append(fact, order.operator or guest.label)
     return IssuedCertificateChain(

@@ -230,4 +230,5 @@ def _to_certificate_row(row: tuple[Any, ...]) -> GuestCertificateRow:
         state=state,
         certificate=fact.certificate,
         fingerprint=hashlib.sha256(fact.certificate).hexdigest(),
+        file_format=fact.file_format,
     )

@@ -238,6 +238,7 @@ class GuestCertificateRow(msgspec.Struct, frozen=True):
     state: CertificateState
     certificate: bytes
     fingerprint: str
+    file_format: str = ""
 
 
 class ACMEAccountRow(msgspec.Struct, frozen=True):

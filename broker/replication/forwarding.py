@@ -23,6 +23,7 @@ from broker.replication.state import ReplicationState
 from broker.wire import codec
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, ErrorReply, Request
+from broker.wire.fact_levels import CURRENT_LEVEL
 from broker.wire.facts import RequestForwarded
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
@@ -44,7 +45,9 @@ def plan_forward(
     proof = machine_key.sign_with_machine_key(
         replication.authority, "forward", call.request_id, request.envelope
     )
-    return wire.ForwardPlan(primary, proof)
+    member = node.ledger.member_by_host(primary.host)
+    is_older = member is not None and standby_levels.get_member_level(node, member) < CURRENT_LEVEL
+    return wire.ForwardPlan(primary, proof, is_primary_older=is_older)
 
 
 @handler(by=Service.CONSOLE)

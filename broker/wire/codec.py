@@ -30,7 +30,7 @@ REASON_LENGTH_MAX = 160
 """Maximum length of a decoder's error text, which quotes untrusted input."""
 
 _ADDED_FIELDS = {
-    "certify-guest": ("person",),
+    "certify-guest": ("person", "file_format"),
     "change-guest": ("share", "dry_run"),
     "create-token": ("person",),
     "decide-approval": ("share",),
@@ -49,6 +49,8 @@ _ADDED_FIELDS = {
     "withdraw-dashboard": ("dry_run",),
 }
 """By tag, the fields added to a released forwardable request. Each default must be falsy."""
+_IGNORABLE_FIELDS = {"certify-guest": {"file_format": ""}}
+"""By tag, the added fields that do not change what a request does, with their defaults."""
 
 _encoder = msgspec.msgpack.Encoder()
 _calls: msgspec.msgpack.Decoder[RequestEnvelope] = msgspec.msgpack.Decoder(RequestEnvelope)
@@ -77,6 +79,12 @@ def encode_forwarded(call: RequestEnvelope) -> bytes:
         if not fields[field]:
             del fields[field]
     return _encoder.encode(envelope)
+
+
+def clear_ignorable_fields(call: RequestEnvelope) -> RequestEnvelope:
+    """Return an equivalent call, for a primary that is too old to read some of its fields."""
+    defaults = _IGNORABLE_FIELDS.get(str(call.request.__struct_config__.tag), {})
+    return msgspec.structs.replace(call, request=msgspec.structs.replace(call.request, **defaults))
 
 
 def decode_request_envelope(frames: Sequence[bytes]) -> RequestEnvelope:

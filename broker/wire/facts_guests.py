@@ -56,7 +56,8 @@ class GuestRevoked(JournalRecord, frozen=True, tag="guest.revoked"):
 class GuestCertificateIssued(JournalRecord, frozen=True, tag="guest.certified"):
     """A certificate was issued to a guest. `way` is how it was requested.
 
-    `order_id` is the ACME order that it fulfills, if any.
+    `order_id` is the ACME order that it fulfills, if any. `file_format` is the format in which the
+    operator saved it, if that is known.
     """
 
     guest_id: Hex
@@ -69,6 +70,7 @@ class GuestCertificateIssued(JournalRecord, frozen=True, tag="guest.certified"):
     certificate: DER
     way: Text
     order_id: Hex = ""
+    file_format: Text = ""
 
 
 class GuestProbesChanged(JournalRecord, frozen=True, tag="guest.probes_changed"):

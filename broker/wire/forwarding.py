@@ -38,10 +38,14 @@ class PlanForward(RedactedRepr, Request, frozen=True, tag="plan-forward"):
 
 
 class ForwardPlan(Reply, frozen=True, tag="forward-plan"):
-    """Where to forward a request, and the proof to send with it. `primary` is null if nowhere."""
+    """Where to forward a request, and the proof to send with it. `primary` is null if nowhere.
+
+    `is_primary_older` means that the primary runs an earlier release than this node.
+    """
 
     primary: NodeEndpoint | None = None
     proof: Signature = b""
+    is_primary_older: bool = False
 
 
 class HandleForwardedRequest(RedactedRepr, Request, frozen=True, tag="handle-forwarded"):

@@ -15,6 +15,8 @@ GuestUse = Literal["server", "client"]
 """A guest certificate is for a server or a client. With both, a proxy could pose as a member."""
 
 KeyType = Literal["p256", "p384", "rsa2048", "rsa3072", "rsa4096"]
+FileFormat = Literal["", "pem", "der", "p7b", "split", "p12"]
+"""The `--format` in which a device's certificate is saved, or empty if that is not known."""
 
 MANUAL_ISSUE_METHODS = frozenset({"csr", "made"})
 """Values of `GuestCertificateIssued.way` for certificates that are installed manually."""
@@ -143,7 +145,8 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
 
     `restored_at` is set if the CA was restored, so that certificates may be missing.
     `follows_policy` means that this is a service whose lifetime changes with the policy's.
-    `key_type` is that of the newest certificate, such as `p256` or `rsa2048`.
+    `key_type` is that of the newest certificate, such as `p256` or `rsa2048`, and `file_format` is
+    the format in which it was saved, if that is known.
     """
 
     guest: GuestListEntry
@@ -154,6 +157,7 @@ class GuestView(Reply, frozen=True, tag="guest-view"):
     follows_policy: bool = False
     allows_wildcards: bool = False
     key_type: Text = ""
+    file_format: Text = ""
 
 
 @endpoint(
@@ -171,7 +175,8 @@ class IssueGuestCertificate(APIRequest["GuestCertificateIssued"], frozen=True, t
     the device generated the key, or `made` if the CLI did. With `own_guests_only`, the request may
     affect only guests that the same operator created.
 
-    A `lifetime_s` of 0 means one year, and `use` defaults to `server`.
+    A `lifetime_s` of 0 means one year, and `use` defaults to `server`. `file_format` is only
+    recorded, so that the next renewal can be advised in the same format.
     """
 
     label: Host
@@ -183,6 +188,7 @@ class IssueGuestCertificate(APIRequest["GuestCertificateIssued"], frozen=True, t
     operator: Text = ""
     own_guests_only: bool = False
     person: Person = ""
+    file_format: FileFormat = ""
 
 
 @with_schema_name("GuestIssued")

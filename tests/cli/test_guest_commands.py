@@ -4,13 +4,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from broker.certfiles.key_types import get_key_type
+from broker.clock import wall_clock_s
+from broker.guests.expiry import find_overdue_guests
 from broker.runtime.exit_codes import Exit
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.mesh import guest_helpers
-from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 
 
 def show(certmesh: Certmesh, label: str) -> dict[str, Any]:
@@ -62,3 +65,21 @@ def test_make_keeps_the_key_type_of_a_device_until_another_is_given(certmesh, ho
     assert make("2.pem") == "rsa2048"
     assert make("3.pem", "--key", "p384") == "p384"
     assert make("4.pem") == "p384"
+
+
+@pytest.mark.parametrize(
+    ("first", "files"),
+    [
+        ("make tv -o old.p12", ["tv.p12"]),
+        ("make tv -o old.crt", ["tv.key", "tv.crt", "tv.chain.crt"]),
+        ("make tv -o old.pem", ["tv.pem"]),
+        ("sign tv CSR -o old.p7b", ["tv.p7b"]),
+    ],
+)
+def test_advised_renewal_keeps_the_file_format(real_broker, certmesh, monkeypatch, first, files):
+    monkeypatch.chdir(real_broker.paths.home)
+    Path("CSR").write_bytes(x509.load_der_x509_csr(make_csr("tv")).public_bytes(Encoding.PEM))
+    assert certmesh("device", *first.split(), "--name", "tv.home.arpa").status == Exit.OK
+    (overdue,) = find_overdue_guests(real_broker.subsystems.node, wall_clock_s() + 350 * 86_400)
+    renewal = certmesh(*overdue.command.split()[1:], "--json")
+    assert [Path(file).name for file in renewal.body["files"]] == files

@@ -17,6 +17,7 @@ RECORDS = {str(kind.__struct_config__.tag): kind for kind in get_args(AnyFact)}
 
 IGNORABLE_FIELDS: dict[str, set[str]] = {
     "enrollment.opened": {"reset"},
+    "guest.certified": {"file_format"},
     "join.refused": {"is_counted"},
     "mesh.created": {"reporters"},
 }

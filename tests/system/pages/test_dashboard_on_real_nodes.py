@@ -102,7 +102,7 @@ def verify_server_chain(hosts: FakeHosts, chain: list[x509.Certificate], name: s
     verifier.verify(chain[0], chain[1:])
 
 
-@pytest.mark.parametrize("key_type", ["p256", "rsa2048"])
+@pytest.mark.parametrize("key_type", ["p256", "p384", "rsa2048", "rsa3072"])
 def test_key_generated_in_the_browser_is_never_sent_and_matches_its_certificate(
     hosts: FakeHosts, page: Page, key_type: str
 ) -> None:
@@ -117,7 +117,7 @@ def test_key_generated_in_the_browser_is_never_sent_and_matches_its_certificate(
     key = serialization.load_pem_private_key(download(page, f"{key_type}.key"), None)
     chain = x509.load_pem_x509_certificates(download(page, f"{key_type}.pem"))
     assert chain[0].public_key() == key.public_key()
-    assert key.key_size == {"p256": 256, "rsa2048": 2048}[key_type]
+    assert key.key_size == int(key_type.lstrip("prsa"))
     verify_server_chain(hosts, chain, name)
     assert "PRIVATE" not in f"{exchange.value.request.post_data} {exchange.value.text()}"
 

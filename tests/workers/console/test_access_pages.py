@@ -8,6 +8,8 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.errors import MalformedMessageError
 from broker.wire.api import get_endpoint
@@ -91,12 +93,21 @@ def test_device_gets_an_owner_once(site: PermanentDashboard) -> None:
     assert "/guests/pixel" not in fetch(site, admin, "/access?q=bob")
 
 
-@pytest.mark.parametrize("key_type", ["p256", "rsa2048"])
+@pytest.mark.parametrize("key_type", ["p256", "p384", "rsa2048", "rsa3072"])
 def test_renewal_form_selects_the_key_type_of_the_device(site, key_type):
     admin = site.grant("alice", "admin")
     fetch(site, admin, "/issue", label="tv", use="client", format="p12", key_type=key_type)
     (link,) = re.findall(r'href="(/issue\?.*?)"', fetch(site, admin, "/guests/tv"))
     assert f'value="{key_type}" selected' in fetch(site, admin, html.unescape(link))
+
+
+def test_renewal_form_selects_the_file_format_of_the_last_certificate(site):
+    admin = site.grant("alice", "admin")
+    csr = x509.load_der_x509_csr(make_csr("tv")).public_bytes(Encoding.PEM).decode()
+    for chosen in ("p12", "pem"):
+        fetch(site, admin, "/issue", label="tv", use="client", format=chosen, csr=csr)
+        (link,) = re.findall(r'href="(/issue\?.*?)"', fetch(site, admin, "/guests/tv"))
+        assert f'value="{chosen}" selected' in fetch(site, admin, html.unescape(link))
 
 
 def test_revocations_lead_to_a_report_that_lists_access_only_for_admins(

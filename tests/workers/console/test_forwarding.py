@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -17,8 +18,9 @@ import pytest
 from broker import errors
 from broker.authority import machine_key, policy
 from broker.client.protocol import unwrap_reply
-from broker.clock import boottime_ms
+from broker.clock import boottime_ms, wall_clock_s
 from broker.handlers import HANDLERS
+from broker.node import standby_levels
 from broker.wire import codec, guests
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, Body, Reply, Request
@@ -30,7 +32,7 @@ from broker.wire.enrollment import (
     ListInvites,
     RevokeInvite,
 )
-from broker.wire.fact_levels import SSH_LEVEL
+from broker.wire.fact_levels import CURRENT_LEVEL, OWNERS_LEVEL, SSH_LEVEL
 from broker.wire.facts import RequestForwarded
 from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
@@ -526,6 +528,16 @@ def test_option_that_the_primary_lacks_is_refused_with_advice_to_upgrade(
     with pytest.raises(errors.NotPrimaryError) as refusal:
         console.ask(INVITE, InviteView)
     assert "upgrade" in refusal.value.detail
+
+
+@pytest.mark.parametrize(("level", "recorded"), [(CURRENT_LEVEL, "p12"), (OWNERS_LEVEL, "")])
+def test_file_format_is_forwarded_only_to_a_primary_that_reads_it(mesh, level, recorded):
+    standby = mesh["birch"].broker
+    known = standby_levels.PrimaryJournalFormatLevel("atlas", level, wall_clock_s())
+    with patch.object(standby_levels, "load_primary_level", return_value=known):
+        request = make_certificate_request(file_format="p12")
+        issued = Console(mesh, "birch").ask(request, guests.GuestCertificateIssued).issued
+    assert standby.ledger.get_guest_certificate(issued.serial).file_format == recorded
 
 
 NEW_DRY_RUNS = (

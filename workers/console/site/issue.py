@@ -8,7 +8,7 @@ loopback. The downloads are part of the result page, so nothing is kept here.
 
 import asyncio
 import base64
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -32,6 +32,7 @@ from workers.shared.httpserver.routes import (
 )
 
 WAYS = {"key": "New key and certificate", "csr": "Sign a CSR", "acme": "ACME credentials"}
+KEY_TYPES: tuple[guests.KeyType, ...] = get_args(guests.KeyType)
 KEY_MARKER = "PRIVATE KEY"
 
 
@@ -47,7 +48,7 @@ class IssueForm(RedactedRepr, Body, frozen=True):
     use: guests.GuestUse | None = None
     days: Annotated[int, Meta(ge=0, le=36_500)] = 0
     csr: str = ""
-    key_type: Literal["p256", "rsa2048"] = "p256"
+    key_type: guests.KeyType = "p256"
     format: Literal["pem", "p12"] = "pem"
     below: tuple[Text, ...] = ()
     client: Text = ""
@@ -62,12 +63,19 @@ async def _build_issue_page_context(request: HTTPRequest, _broker: BrokerRequest
         form = IssueForm(
             label=request.query.get("label", ""),
             use="client" if request.query.get("use") == "client" else "server",
-            key_type="rsa2048" if request.query.get("key_type", "").startswith("rsa") else "p256",
+            key_type=_find_nearest_key_type(request.query.get("key_type", "")),
+            format="p12" if request.query.get("format") == "p12" else "pem",
         )
         way = request.query.get("way") or form.way
     if KEY_MARKER in form.csr:
         form = replace(form, csr="")
     return {"form": form, "way": way, "ways": WAYS, "clients": tuple(acme_client_configs.CLIENTS)}
+
+
+def _find_nearest_key_type(previous: str) -> guests.KeyType:
+    """A device's own CSR may have had a key of a size that the dashboard cannot generate."""
+    same_family: guests.KeyType = "rsa2048" if previous.startswith("rsa") else "p256"
+    return next((kind for kind in KEY_TYPES if kind == previous), same_family)
 
 
 async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
@@ -158,8 +166,16 @@ async def _sign(
         caller.operator,
         own_guests_only=caller.lacks_admin_scope,
         person=form.person,
+        file_format=_get_file_format(form),
     )
     return await broker.ask(validate_request(request), guests.GuestCertificateIssued)
+
+
+def _get_file_format(form: IssueForm) -> guests.FileFormat:
+    """Return the `--format` that writes the same files. With PEM, the key has its own file."""
+    if form.way != "key":
+        return ""
+    return "p12" if form.format == "p12" else "split"
 
 
 def _build_data_uri_download(name: str, description: str, content: bytes) -> dict[str, str]:
@@ -202,6 +218,7 @@ ISSUE = DashboardPageSpec(
         StrQueryParameter(name="label", summary="The device to fill in."),
         StrQueryParameter(name="use", summary="The use to select."),
         StrQueryParameter(name="key_type", summary="The key type to select the nearest of."),
+        StrQueryParameter(name="format", summary="The file format to select the nearest of."),
     ),
 )
 ISSUED = replace(ISSUE, template="issued.html", compose=_issue, form=IssueForm, retry=ISSUE)

@@ -134,7 +134,7 @@ def sign(  # noqa: PLR0913 (one parameter per option)
     request = pki_input.load_without_password(csr).request()
     csr_names = certificate_formats.get_csr_names(request)
     params = IssueGuestCertificate(
-        label, request, names, use, lifetime.s if lifetime else 0, person=owner
+        label, request, names, use, lifetime.s if lifetime else 0, person=owner, file_format=form
     )
     result = _request_certificate(ctx, params, csr_names)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued
@@ -240,6 +240,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
         lifetime.s if lifetime else 0,
         "made",
         person=owner,
+        file_format=form,
     )
     result = ctx.create_api_client().call(params)
     issued = replace(result.issued, cross=b"") if short_chain else result.issued

@@ -36,18 +36,19 @@ function derInteger(bytes) {
   return der(0x02, digits[0] > 127 ? [0] : [], digits);
 }
 
-const KEY_TYPES = {
-  p256: {
-    parameters: { name: "ECDSA", namedCurve: "P-256", hash: "SHA-256" },
-    algorithm: der(SEQUENCE, der(0x06, [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2])), // ecdsa-with-SHA256
-    encodeSignature: (raw) => der(SEQUENCE, derInteger(raw.slice(0, 32)), derInteger(raw.slice(32))),
-  },
-  rsa2048: {
-    parameters: { name: "RSASSA-PKCS1-v1_5", modulusLength: 2048, publicExponent: new Uint8Array([1, 0, 1]), hash: "SHA-256" },
-    algorithm: der(SEQUENCE, der(0x06, [0x2a, 0x86, 0x48, 0x86, 0xf7, 13, 1, 1, 11]), der(0x05)), // sha256WithRSAEncryption
-    encodeSignature: (raw) => raw,
-  },
-};
+const ecdsa = (bits, digestNumber) => ({
+  parameters: { name: "ECDSA", namedCurve: `P-${bits}`, hash: `SHA-${bits}` },
+  algorithm: der(SEQUENCE, der(0x06, [0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, digestNumber])), // ecdsa-with-SHA2 (RFC 5758)
+  encodeSignature: (raw) => der(SEQUENCE, derInteger(raw.slice(0, bits / 8)), derInteger(raw.slice(bits / 8))),
+});
+
+const rsa = (bits) => ({
+  parameters: { name: "RSASSA-PKCS1-v1_5", modulusLength: bits, publicExponent: new Uint8Array([1, 0, 1]), hash: "SHA-256" },
+  algorithm: der(SEQUENCE, der(0x06, [0x2a, 0x86, 0x48, 0x86, 0xf7, 13, 1, 1, 11]), der(0x05)), // sha256WithRSAEncryption
+  encodeSignature: (raw) => raw,
+});
+
+const KEY_TYPES = { p256: ecdsa(256, 2), p384: ecdsa(384, 3), rsa2048: rsa(2048), rsa3072: rsa(3072), rsa4096: rsa(4096) };
 
 // Return a new private key and a CSR for it (RFC 2986), both as PEM.
 async function generateKeyAndCSR(type, commonName) {
