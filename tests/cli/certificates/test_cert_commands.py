@@ -6,11 +6,14 @@ import pytest
 
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.wire.ids import Service
+from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.cli.certificates.mutual_tls import (
     serve_one_mutual_tls_connection,
     write_key_and_certificate,
 )
 from tests.support.cli.cli_runner import Certmesh
+from tests.support.cli.real_console import running_console
 from tests.support.ports import reserve_ports
 
 DAY_S = 86_400
@@ -116,3 +119,36 @@ def test_needs_renewal_checks_a_file_on_a_host_without_a_node(
     paths.settings.unlink()
     file = write_key_and_certificate(tmp_path / "p", serial=1, from_days=-25, to_days=5)
     assert certmesh("cert", "needs-renewal", str(file)).status == 0
+
+
+def is_due_on_day(certmesh: Certmesh, directory: Path, day: int, *options: str) -> bool:
+    """Ask about a 90-day certificate."""
+    file = write_key_and_certificate(directory, serial=7, from_days=-day, to_days=90 - day)
+    return bool(certmesh(*options, "cert", "needs-renewal", str(file), "--json").body["needs"])
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_needs_renewal_follows_a_changed_policy_on_the_primary(tmp_path, certmesh):
+    assert certmesh("ca", "policy", "set", "leaf_lifetime=90d", "--yes").status == Exit.OK
+    assert [is_due_on_day(certmesh, tmp_path, day) for day in (59, 61)] == [False, True]
+
+
+def test_needs_renewal_follows_the_policy_on_a_member(make_mesh, tmp_path, certmesh):
+    mesh = make_mesh("nas")
+    change = SetPolicy(PolicyPatch(leaf_lifetime_s=90 * DAY_S, renew_at=0.5), "ann")
+    mesh.primary().ask(Service.CONSOLE, change, PolicyView)
+    mesh.run(3_000)
+    member = mesh["nas"].broker
+    live = member.paths.certificates / "nas" / "live"
+    write_key_and_certificate(live, serial=1, from_days=-1, to_days=89)
+    home = ("--home", str(member.paths.home))
+    with running_console(member):
+        assert [is_due_on_day(certmesh, tmp_path, day, *home) for day in (44, 46)] == [False, True]
+
+
+def test_needs_renewal_takes_the_lifetime_from_the_certificate_of_a_stopped_node(
+    member_home, tmp_path, certmesh
+):
+    live = member_home.certificates / "atlas" / "live"
+    write_key_and_certificate(live, serial=1, from_days=-1, to_days=89)
+    assert [is_due_on_day(certmesh, tmp_path, day) for day in (59, 61)] == [False, True]

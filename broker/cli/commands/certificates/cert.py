@@ -33,9 +33,11 @@ from broker.host import service_files
 from broker.runtime.exit_codes import Exit
 from broker.settings.sections import Settings
 from broker.text import abbreviate_list
+from broker.units import BACKDATE_S
 from broker.wire.console_api import CertificateView
 from broker.wire.json_files import decode_json
-from broker.wire.node import Membership
+from broker.wire.node import GetNode, Membership
+from broker.wire.policy import GetPolicy
 from broker.wire.renewal import ForceRenewal
 
 CERTIFICATE_ROUTE = "/v1/certificate"
@@ -356,9 +358,9 @@ def _read_live_certificate(ctx: CLIContext, host: str) -> certificates.LeafSumma
 def needs_renewal(ctx: CLIContext, *, file: str | None, expires_in: Duration | None) -> int:
     """Check whether a certificate is due for renewal.
 
-    Checks FILE, or this host's certificate by default. For any other certificate, or while the node
-    is stopped, the due time is estimated from this host's settings. Exit status: 0 due, 1 not due,
-    2 missing, 255 other error.
+    Checks FILE, or this host's certificate by default. For any other certificate, the due time
+    follows the mesh's policy. While the node is stopped, it is estimated from this host's
+    certificate and settings. Exit status: 0 due, 1 not due, 2 missing, 255 other error.
     """
     try:
         leaf = _read_certificate(file or str(get_live_certificate_dir(ctx) / "cert.pem"))
@@ -391,14 +393,28 @@ def _read_certificate(source: str) -> certificates.LeafSummary:
 
 
 def _find_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
-    """Return the broker's plan for this certificate, or else an estimate from local settings."""
+    """Return the broker's plan for this certificate, or else an estimate from the policy."""
+    policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
+    fraction, lifetime_s = policy.renew_at, _read_own_lifetime_s(ctx) or policy.leaf_lifetime.s
     with suppress(errors.MeshError):
         if not ctx.paths.timer.exists():  # asking would start a timer member, which then renews
-            view = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView)
+            api = ctx.create_api_client()
+            view = api.get(CERTIFICATE_ROUTE, CertificateView)
             if view.renew_at is not None and view.serial.lstrip("0") == leaf.serial:
                 return view.renew_at
-    policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
-    return leaf.estimate_renewal_time(policy.renew_at, policy.leaf_lifetime.s)
+            node = api.call(GetNode())
+            fraction = node.renew_at
+            if node.role in {"primary", "standby"}:
+                lifetime_s = api.call(GetPolicy()).policy.leaf_lifetime_s
+    return leaf.estimate_renewal_time(fraction, lifetime_s)
+
+
+def _read_own_lifetime_s(ctx: CLIContext) -> int:
+    """Return the lifetime of this host's certificate, or 0. A member is not told the policy's."""
+    with suppress(errors.MeshError, OSError):
+        own = certificates.read_leaf_summary(get_live_certificate_dir(ctx) / "cert.pem")
+        return max(0, own.not_after - own.not_before - BACKDATE_S)
+    return 0
 
 
 def _print_needs_renewal_result(ctx: CLIContext, status: int, state: str) -> int:
