@@ -23,7 +23,7 @@ from broker.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.failover.takeover import get_failover_deadline_ms, run_periodic_failover_tasks
 from broker.guests.probes import update_probe_schedule
 from broker.health import hosts, theft, verdict
-from broker.node import duties, silent_key_holders
+from broker.node import duties, released_services, silent_key_holders
 from broker.node.addresses import refresh_advertised_addresses, save_contact
 from broker.node.clock import check_and_log_clock_skew
 from broker.node.deployments import record_own_reports
@@ -140,6 +140,7 @@ class PeriodicTasks:
             self._run_alert_scan(batch, now)
         if now_ms >= self._next_flush_ms:
             self._next_flush_ms = Millis(now_ms + FLUSH_INTERVAL_MS)
+            released_services.drop_reports(subsystems.node, now)
             save_changed_member_presence(subsystems.node, batch, with_timestamps=False)
             save_failed_auth_attempt_counts(subsystems.core, batch, now)
             save_renewal_rate_limit_state(subsystems.renewal, batch, now)

@@ -20,7 +20,7 @@ from broker.guests.handlers import get_guest
 from broker.guests.issue import GuestCertificateParams, issue_guest_certificate
 from broker.guests.service_requests import cancel_pending, require_names_granted
 from broker.guests.state import GuestState
-from broker.node import service_lifetimes
+from broker.node import released_services, service_lifetimes
 from broker.node.peer_auth import authorize_requesting_member
 from broker.pki.csr import parse_csr
 from broker.policy.names import canonicalize_sans
@@ -168,7 +168,7 @@ def release_service(
             changed = replace(guest, names=kept)
             grants.update_names_and_lifetime(guests, writer, caller, changed, member.host)
         else:
-            reason = f"it was removed from {member.host}"
+            reason = released_services.format_reason(member.host)
             revoke_guest(guests.ledger, writer, guest, reason, member.host)
             is_lost = is_lost and guests.ledger.find_certificate(request.serial) is None
     return ServiceReleased(changed=True, is_serial_unknown=is_lost)

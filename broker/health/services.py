@@ -23,6 +23,7 @@ from broker.health.finding import (
 )
 from broker.health.state import HealthState
 from broker.node.deployments import find_objections
+from broker.node.released_services import REVOKED_DELAY_S
 from broker.node.state import NodeState
 from broker.units import UnixSeconds
 from broker.wire.deployments import DEPLOYMENTS_MAX, Deployment, judge_report
@@ -30,8 +31,6 @@ from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import ProblemCode as Code
 from broker.wire.ssh_trust import UNCHECKED
 
-REVOKED_DELAY_S = 30
-"""A host that gives up a name replaces or removes the certificate within this time."""
 SSH_DELAY_MS = 60_000
 """A host also reports a problem while `certmesh ssh enable` or `disable` is running on it."""
 _CODES = {

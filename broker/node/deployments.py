@@ -96,6 +96,13 @@ def record_peer_reports(
         _store(node, member_id, exchange.digest, reports, exchange.host or deployments.PLAIN_HOST)
 
 
+def drop_peer_reports(node: NodeState, member_id: str, labels: set[str]) -> None:
+    """Store the reports that a member is expected to send once these services are gone."""
+    row, host = node.deployments.get(member_id), node.deployments.get_host(member_id)
+    kept = tuple(report for report in (row.reports if row else ()) if report.label not in labels)
+    _store(node, member_id, deployments.compute_digest(kept, host), kept, host)
+
+
 def record_copy_held_by(
     node: NodeState, batch: Batch, host: str, exchange: DeploymentExchange | None
 ) -> None:

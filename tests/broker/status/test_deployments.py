@@ -17,7 +17,7 @@ from broker.display.health import format_remedy, name_first_expiring_deployment
 from broker.errors import NotFoundError
 from broker.health import removal
 from broker.health.rules import ROUTINE_S
-from broker.health.services import REVOKED_DELAY_S
+from broker.node.released_services import REVOKED_DELAY_S
 from broker.notifications.event_alerts import SIBLING_WAIT_MS
 from broker.notifications.logic.delivery import INDIVIDUAL_MAX, WINDOW_MS
 from broker.oneshot.drill_expiry import run_expiry_drill
@@ -39,7 +39,9 @@ from broker.wire.guests import (
     GetGuest,
     GuestView,
     IssueServiceCertificate,
+    ReleaseService,
     RevokeGuest,
+    ServiceReleased,
 )
 from broker.wire.ids import Service
 from broker.wire.inventory import (
@@ -506,6 +508,44 @@ def test_removing_a_service_closes_its_alert(mesh: InProcessMesh, *, revokes: bo
     assert list_notified_events(atlas) == [("served.mismatch", "nas"), ("renewal.recovered", "nas")]
     assert "removed" in list_notifications(atlas)[-1].summary
     assert atlas.broker.ledger.count_alerts("served.mismatch") == 0
+
+
+def release(mesh: InProcessMesh) -> None:
+    """Do the CA's part of `cert remove wiki --revoke` on nas."""
+    mesh.primary().ask(
+        Service.GATEWAY, ReleaseService("wiki", peer=mesh["nas"].peer), ServiceReleased
+    )
+
+
+def test_released_service_is_gone_although_its_host_never_reports_again(mesh) -> None:
+    mesh.nominate_standby("birch")
+    report(mesh, issue(mesh), issue(mesh, label="docs"))
+    mesh.run(6_000)
+    assert list_states(mesh["birch"]).keys() == {"wiki", "docs"}
+    release(mesh)
+    mesh["nas"].down = True
+    mesh.run(60_000)
+    for host in ("atlas", "birch"):
+        assert list_states(mesh[host]).keys() == {"docs"}
+        assert list_warnings(mesh[host]) == []
+    assert "served.mismatch" not in dict(list_notified_events(mesh["atlas"]))
+
+
+def test_released_service_that_its_host_still_reports_is_an_error(mesh) -> None:
+    report(mesh, issue(mesh))
+    release(mesh)
+    mesh.run((REVOKED_DELAY_S + 15) * 1000)
+    mesh["nas"].down = True
+    mesh.run(15_000)
+    assert list_states(mesh["atlas"]) == {"wiki": "revoked"}
+
+
+def test_service_that_an_operator_revoked_stays_an_error_while_its_host_is_off(mesh) -> None:
+    report(mesh, issue(mesh))
+    mesh["nas"].down = True
+    mesh["atlas"].ask(Service.CONSOLE, RevokeGuest("wiki", "leaked", "ann"), Ack)
+    mesh.run(15_000)
+    assert list_states(mesh["atlas"]) == {"wiki": "revoked"}
 
 
 def test_report_does_not_affect_the_service_of_another_member(mesh: InProcessMesh) -> None:
