@@ -197,7 +197,19 @@ def list_services(
         )
         for label in sorted(reports)
     )
+    if node.membership is not None and node.membership.member_id == member_id:
+        entries = (_explain_pending_request(entry, reports[entry.name]) for entry in entries)
     return [_apply_objections(node, member_id, entry, now) for entry in entries]
+
+
+def _explain_pending_request(
+    entry: deployments.Deployment, report: deployments.DeploymentReport
+) -> deployments.Deployment:
+    """Tell the requesting host how its request is approved. Key holders list the request itself."""
+    if entry.state != "waiting" or not report.approval_hint:
+        return entry
+    problem = report.detail.removesuffix(f" ({report.approval_hint})")
+    return replace(entry, problem=problem, hint=report.approval_hint, command="", advice="")
 
 
 def _has_cert_edit(node: NodeState, member_id: str) -> bool:

@@ -48,6 +48,7 @@ class DeploymentReport(Body, frozen=True):
 
     `changed_at` is when an operator last changed the service, or 0 if that is not known.
     `is_unverified` means that its ports show no fault, but a wildcard could not be confirmed.
+    `approval_hint` is the CA's advice on how to approve the request, if nothing else is missing.
     """
 
     label: ids.Host
@@ -66,6 +67,7 @@ class DeploymentReport(Body, frozen=True):
     stored: Annotated[tuple[StoredCertificate, ...], Meta(max_length=STORED_MAX)] = ()
     changed_at: ids.Count = 0
     is_unverified: bool = False
+    approval_hint: ids.Text = ""
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]

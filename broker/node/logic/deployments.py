@@ -63,6 +63,7 @@ def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentRep
                 place=truncate(report.place, limit),
                 probes=tuple(truncate(probe, limit) for probe in report.probes[: limit // 32]),
                 setup=None,
+                approval_hint="",
                 stored=report.stored[: limit // 32],
             )
             for report in reports

@@ -8,6 +8,7 @@ from cryptography import x509
 
 from broker.certfiles.x509_fields import get_sans
 from broker.cli.doctor.services import check_deployments
+from broker.display.health import format_remedy
 from broker.enrollment.logic import PENDING_PER_SOURCE_MAX
 from broker.errors import (
     ApprovalDeniedError,
@@ -58,6 +59,7 @@ from tests.support.mesh.notification_helpers import (
     list_notifications,
     mesh_with_notifications,
 )
+from workers.shared.push_renewal.report import format_error_with_hint
 
 WIKI, DOCS = "wiki.home.arpa", "docs.home.arpa"
 
@@ -269,3 +271,20 @@ def test_pending_request_is_one_problem(pair: InProcessMesh) -> None:
 def test_pending_request_hides_no_other_wait(pair: InProcessMesh, report: DeploymentReport) -> None:
     file_request(pair, WIKI)
     assert list_problem_codes(pair, report) == ["approval.pending", "service.waiting"]
+
+
+def test_member_shows_its_request_in_one_sentence_with_the_command_that_approves(
+    pair: InProcessMesh,
+) -> None:
+    with pytest.raises(ApprovalPendingError) as waiting:
+        ask(pair, WIKI)
+    error = waiting.value
+    detail = format_error_with_hint(error)
+    report = DeploymentReport(
+        "wiki", "unknown", "issue", detail, verdict="waiting", approval_hint=error.hint
+    )
+    assert list_problem_codes(pair, report) == ["approval.pending"]
+    view = pair["birch"].ask(Service.CONSOLE, GetStatus(), StatusView)
+    (problem,) = (each for each in view.problems if each.code == "service.waiting")
+    assert (problem.summary, format_remedy(problem)) == (error.detail, error.hint)
+    assert "(" not in problem.text

@@ -235,3 +235,20 @@ def test_failed_renewal_is_stated_although_the_last_deployment_worked(clock, har
     report = harness.report
     assert (report.state, judge_report(replace(report, detail=""))) == ("installed", "failed")
     assert judge_report(replace(report, verdict=None)) == "failed"  # as an older node reads it
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_report_says_how_to_approve_a_pending_request(harness, is_new):
+    if not is_new:
+        harness.add()
+    hint, sign = "on the CA: certmesh approval approve 4c11", harness.sign_service_csr
+
+    def sign_without_names(label, body):
+        if body.names:
+            raise ApprovalPendingError("it needs approval", hint=hint)
+        return sign(label, body)
+
+    harness.sign_service_csr = sign_without_names
+    harness.add(names=("docs.home.internal",))
+    report = harness.report
+    assert (report.detail, report.approval_hint) == (f"it needs approval ({hint})", hint)

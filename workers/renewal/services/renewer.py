@@ -426,7 +426,9 @@ class ServiceRenewer:
         if outage := self._missing_container or self._sites.silence:
             yield reports.Fault("waiting", "reload", outage, is_down=True)
         if awaits_more and not self._renewal.error:
-            yield reports.Fault("waiting", "", self._describe_names_error())
+            yield reports.Fault(
+                "waiting", "", self._describe_names_error(), approval_hint=self._get_approval_hint()
+            )
 
     def _iter_trust_faults(self, record: Health | None) -> Iterator[reports.Fault]:
         if not self._trust.error:
@@ -456,7 +458,12 @@ class ServiceRenewer:
             issuance = self._issuance
             is_refused = issuance.is_withdrawn or isinstance(issuance.names_error, REFUSALS)
             state: DeploymentState = "failed" if is_refused or record else "waiting"
-            yield reports.Fault(state, "issue", error)
+            hint = "" if self._renewal.error else self._get_approval_hint()
+            yield reports.Fault(state, "issue", error, approval_hint=hint)
+
+    def _get_approval_hint(self) -> str:
+        error = self._issuance.names_error
+        return error.hint if error and self._issuance.awaits_approval() else ""
 
     def _describe_names_error(self) -> str:
         error = self._issuance.names_error

@@ -36,6 +36,7 @@ class Fault(msgspec.Struct, frozen=True):
     text: str
     is_down: bool = False
     fails_crl_test: bool = False
+    approval_hint: str = ""
 
 
 def build(
@@ -76,6 +77,7 @@ def build(
         detail=detail,
         is_down=first.is_down,
         fails_crl_test=first.fails_crl_test,
+        approval_hint=first.approval_hint if len(faults) == 1 else "",
     )
 
 
