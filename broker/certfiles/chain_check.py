@@ -127,7 +127,7 @@ def _iter_reasons(
             yield "validity", f"{role} is not valid until {start}"
     for issuer in path[1:]:
         for name in get_sans(leaf):
-            if not _is_name_permitted(issuer, name):
+            if not is_name_permitted(issuer, name):
                 culprit = "the root" if issuer in anchors else "the intermediate in the chain"
                 yield "name_constraints", f"{culprit} does not permit the name {name}"
     with suppress(x509.ExtensionNotFound):
@@ -157,7 +157,7 @@ def _is_issuer(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     return True
 
 
-def _is_name_permitted(issuer: x509.Certificate, name: str) -> bool:
+def is_name_permitted(issuer: x509.Certificate, name: str) -> bool:
     """Apply an issuer's name constraints to a DNS name or IP address (RFC 5280 4.2.1.10)."""
     try:
         constraints = issuer.extensions.get_extension_for_class(x509.NameConstraints).value

@@ -318,6 +318,8 @@ class ProblemCode(StrEnum):
     """The CA was not told that this node has left."""
     NODE_MEMBERSHIP_UNVERIFIED = "node.membership_unverified"
     """This node has joined, but is not running and so cannot tell whether it was revoked since."""
+    NODE_NAMED_LOCALHOST = "node.named_localhost"
+    """This host's name in the mesh is `localhost`, under which no other host can reach it."""
     NODE_REMOVED = "node.removed"
     """This node was removed from the mesh."""
 

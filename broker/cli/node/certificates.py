@@ -1,6 +1,7 @@
 """Inspect the certificate that a port serves and the certificate versions on disk."""
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -42,6 +43,25 @@ def summarize_certificate(certificate: "Certificate") -> LeafSummary:
         not_after=int(certificate.not_valid_after_utc.timestamp()),
         names=_get_subject_alt_names(certificate),
     )
+
+
+def filter_names_permitted_by_chain(path: Path, names: Iterable[str]) -> list[str]:
+    """Return the names that meet the name constraints of every CA in one of the node's PEM files.
+
+    Raises:
+        FileNotFoundError: The file does not exist.
+        MalformedMessageError: The file contains no valid certificate.
+    """
+    from cryptography import x509  # noqa: PLC0415 (slow import)
+
+    from broker.certfiles.chain_check import is_name_permitted  # noqa: PLC0415 (slow import)
+    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+
+    try:
+        chain = x509.load_pem_x509_certificates(path.read_bytes())
+        return [name for name in names if all(is_name_permitted(ca, name) for ca in chain)]
+    except PARSE_ERRORS as error:
+        raise MalformedMessageError(f"{path} contains no valid certificate: {error}") from None
 
 
 def read_leaf_summary(path: Path) -> LeafSummary:

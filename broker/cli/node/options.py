@@ -20,6 +20,8 @@ ENROLL_PORT = 7642
 MESH_PORT = 7643
 ALL_INTERFACES = "::"
 """All interfaces, including IPv4. The ports are open to the LAN and protected by TLS."""
+LOCALHOST = "localhost"
+"""The host name of a machine that nobody has named."""
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -138,6 +140,16 @@ def warn_about_bridge_network(ctx: CLIContext) -> None:
         ctx.screen.warn(
             ProblemCode.NODE_BRIDGE_NETWORK,
             f"{container.BRIDGE_NETWORK_WARNING}; {container.BRIDGE_NETWORK_HINT}",
+        )
+
+
+def warn_if_named_localhost(ctx: CLIContext, host: str, advice: str) -> None:
+    """Only warn, because scripts may rely on that name."""
+    if host == LOCALHOST:
+        ctx.screen.warn(
+            ProblemCode.NODE_NAMED_LOCALHOST,
+            f"this host's name in the mesh is {host}, which on every other machine means that "
+            f"machine itself; {advice}",
         )
 
 

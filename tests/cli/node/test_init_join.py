@@ -5,6 +5,7 @@ The fake has the real interface: JSON on stdin, JSON lines on stdout, and an exi
 
 import json
 import os
+import ssl
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -13,14 +14,17 @@ from unittest.mock import Mock
 import pytest
 
 from broker.cli.commands.node import join
+from broker.cli.context import CLIContext
 from broker.cli.node import first_start
 from broker.runtime.exit_codes import Exit
 from broker.runtime.paths import Paths
+from broker.settings.sections import Settings
 from broker.text import ENCODING_HINT
 from broker.wire.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket
+from tests.cli.certificates.mutual_tls import write_key_and_certificate
 from tests.cli.node.init_options import FAST_KDF, LOCAL
-from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+from tests.support.cli.cli_runner import Certmesh, CommandResult, run_cli_on_pseudo_terminal
 from tests.support.cli.sample_views import NOW, PIN
 
 REPOSITORY = Path(__file__).parents[3]
@@ -611,3 +615,63 @@ def test_join_keeps_settings_if_it_crashes_after_writing_membership(
     assert certmesh("join", invite()).status == Exit.FAILED
     assert (home / "certmesh.toml").exists()
     assert fake_enrollment_program.inputs == []
+
+
+def list_problem_codes(result: CommandResult) -> list[str]:
+    return [problem["code"] for problem in result.body.get("problems", ())]
+
+
+@pytest.mark.parametrize("options", [(), ("--node-name", "atlas")])
+def test_init_in_a_script_only_warns_about_the_name_localhost(certmesh, monkeypatch, options):
+    set_hostname(monkeypatch, "localhost.localdomain")
+    result = certmesh("init", "home", "--listen", "127.0.0.1", "--json", *FAST_KDF, *options)
+    assert result.status == Exit.OK
+    assert ("node.named_localhost" in list_problem_codes(result)) == (not options)
+
+
+def test_advice_about_the_name_localhost_leads_to_another_name(certmesh, monkeypatch):
+    set_hostname(monkeypatch, "localhost")
+    init = ("init", "home", "--listen", "127.0.0.1", *FAST_KDF)
+    (warning,) = (line for line in certmesh(*init).err.splitlines() if "ca destroy" in line)
+    assert "config unset node.name" in warning
+    assert certmesh("ca", "destroy", "--mesh", "home", "--yes").status == Exit.OK
+    assert certmesh("config", "unset", "node.name").status == Exit.OK
+    assert "this host is atlas" in certmesh(*init, "--node-name", "atlas").out
+
+
+def test_init_at_a_terminal_offers_another_name_than_localhost(home, certmesh, monkeypatch):
+    set_hostname(monkeypatch, "localhost")
+    monkeypatch.setattr(CLIContext, "is_interactive", True)
+    result = certmesh("init", "home", "--listen", "127.0.0.1", *FAST_KDF, typed="\n" * 8)
+    assert result.status == Exit.OK, result.err
+    assert tomllib.loads((home / "certmesh.toml").read_text())["node"]["name"] == "ca"
+
+
+def test_join_warns_about_the_name_localhost(fake_enrollment_program, certmesh):
+    fake_enrollment_program.set_output(make_joined_message(host="localhost"))
+    result = certmesh("join", invite("localhost"), "--json")
+    assert (result.status, list_problem_codes(result)) == (Exit.OK, ["node.named_localhost"])
+
+
+def test_join_does_not_advise_a_rename_to_localhost(fake_enrollment_program, certmesh, monkeypatch):
+    set_hostname(monkeypatch, "localhost")
+    fake_enrollment_program.set_output(make_joined_message())
+    result = certmesh("join", invite())
+    assert (result.status, "host rename" in result.err) == (Exit.OK, False)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "advised"), [(("2001:db8::7",), []), (("2001:db8::7", "fd00::7"), ["fd00::7"])]
+)
+def test_join_advises_only_an_address_that_the_ca_may_certify(
+    real_broker, tmp_path, monkeypatch, addresses, advised
+):
+    live = tmp_path / "nas" / "live"
+    write_key_and_certificate(live, serial=1, from_days=-1, to_days=1)
+    issuing = real_broker.subsystems.authority.get_unlocked_issuer_or_raise().issuing_der
+    (live / "chain.pem").write_text(ssl.DER_cert_to_PEM_cert(issuing))
+    monkeypatch.setattr(join, "detect_addresses", lambda: addresses)
+    ctx = Mock(paths=Mock(certificates=tmp_path), settings=Settings())
+    join._print_note_if_certificate_has_no_ip(ctx, "nas")
+    (note,) = ctx.screen.print_note.call_args.args
+    assert note.split("--add ")[1:] == advised

@@ -31,12 +31,15 @@ from broker.cli.node.external_root import (
 from broker.cli.node.home import NodeHome, check_not_enrolled, prepare_node_home_directory
 from broker.cli.node.idempotency import find_membership_from_earlier_init
 from broker.cli.node.options import (
+    LOCALHOST,
     NodeOptions,
     add_node_options,
     build_default_node_settings,
+    derive_node_name_from_hostname,
     pop_node_options,
     reject_container_id_as_node_name,
     warn_about_bridge_network,
+    warn_if_named_localhost,
 )
 from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.options import CommandWithGlobalOptions, pass_session
@@ -59,6 +62,7 @@ from broker.wire.problems import ProblemCode
 from broker.wire.profiles import PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_MESH_NAME = "home"
+SUGGESTED_NODE_NAME = "ca"
 NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 
 
@@ -176,6 +180,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     csr_path = check_csr_file_can_be_created(options["request"])
     external_root = _load_external_root(ctx, options)
     name = options["name"] or ask_text(ctx, "Mesh name", DEFAULT_MESH_NAME)
+    expects_questions = not (options["name"] and options["profile"])
+    host = _choose_default_node_name(ctx, node, may_ask=expects_questions)
     profile = _choose_profile(ctx, options)
     source = options["passphrase_file"]
     ca_passphrase = (
@@ -186,11 +192,10 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     home = prepare_node_home_directory(
         ctx.home,
         node.requested_settings(),
-        build_default_node_settings(os.environ.get(NODE_NAME_VARIABLE, "").lower()),
+        build_default_node_settings(host),
     )
     try:
-        # Someone who passes the name and the profile expects no questions.
-        if not (options["name"] and options["profile"]) and not ca_options.host_domain:
+        if expects_questions and not ca_options.host_domain:
             ca_options = _prompt_for_names(ctx, home, ca_options)
         created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
         sign = (
@@ -207,6 +212,13 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     elif kit is not None:
         status = Exit.ATTENTION
     warn_about_bridge_network(ctx)
+    warn_if_named_localhost(
+        ctx,
+        home.settings.node.name,
+        "a key holder cannot be renamed, so before other hosts join, run "
+        f"{ctx.format_command('ca destroy')} and {ctx.format_command('config unset node.name')}, "
+        "then repeat this with --node-name NAME",
+    )
     if options["qr"]:
         _print_totp_qr(ctx, created)
     _print_new_mesh(
@@ -220,6 +232,20 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     if kit is not None and status == Exit.OK:
         ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
     return status
+
+
+def _choose_default_node_name(ctx: CLIContext, node: NodeOptions, *, may_ask: bool) -> str:
+    """Return the name that applies unless one is set. Ask for one if the machine has none."""
+    if variable := os.environ.get(NODE_NAME_VARIABLE, "").lower():
+        return variable
+    machine = derive_node_name_from_hostname()
+    if machine != LOCALHOST or not may_ask or not ctx.is_interactive or ctx.yes:
+        return machine
+    is_in_file = ctx.settings_file.exists() and bool(ctx.settings.node.name)
+    if is_in_file or ("node", "name") in node.requested_settings():
+        return machine
+    question = f"Name of this host in the mesh (its hostname is only {machine})"
+    return ask_text(ctx, question, SUGGESTED_NODE_NAME).lower()
 
 
 def _check_repeated_init(ctx: CLIContext, options: dict[str, Any], ca_options: CAOptions) -> None:

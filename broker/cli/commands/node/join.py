@@ -18,7 +18,7 @@ from broker import errors
 from broker.cli.commands.node import leave, rejoin
 from broker.cli.context import CLIContext
 from broker.cli.node import idempotency, subprocesses
-from broker.cli.node.certificates import read_leaf_summary
+from broker.cli.node.certificates import filter_names_permitted_by_chain, read_leaf_summary
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.home import (
     NODE_NAME_KEY,
@@ -27,12 +27,14 @@ from broker.cli.node.home import (
     prepare_node_home_directory,
 )
 from broker.cli.node.options import (
+    LOCALHOST,
     NodeOptions,
     add_node_options,
     build_default_node_settings,
     derive_node_name_from_hostname,
     pop_node_options,
     reject_container_id_as_node_name,
+    warn_if_named_localhost,
 )
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session
 from broker.cli.service.control import reject_accidental_user_node
@@ -204,7 +206,7 @@ def _wait_for_host_name(
 
 
 def _is_admitted(pattern: str, host: str) -> bool:
-    return host != "localhost" and is_for_host(pattern, host)
+    return host != LOCALHOST and is_for_host(pattern, host)
 
 
 def _choose_name_for_pattern(node: NodeOptions, pattern: str) -> str:
@@ -493,6 +495,9 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
         fields["not_after"] = format_rfc3339(fields["not_after"])
     if isinstance(fields.get("retry_after_ms"), int):
         fields["retry_after_s"] = fields.pop("retry_after_ms") / 1000
+    if "serial" in outcome:
+        advice = f"to change it, run on the primary: certmesh host rename {LOCALHOST} NAME"
+        warn_if_named_localhost(ctx, str(outcome.get("host")), advice)
     if ctx.json:
         ctx.screen.print_json("join", {"state": kind, "changed": "serial" in outcome} | fields)
     elif kind == "joined" and "serial" not in outcome:
@@ -515,20 +520,28 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
 def _print_note_if_certificate_has_no_ip(ctx: CLIContext, host: str) -> None:
     """Print a note if the certificate has no IP address, as after a join through NAT."""
     with contextlib.suppress(OSError, errors.MeshError):
-        names = read_leaf_summary(ctx.paths.certificates / host / "live" / "cert.pem").names
+        live = ctx.paths.certificates / host / "live"
+        names = read_leaf_summary(live / "cert.pem").names
         addresses = filter_ip_literals(ctx.settings.node.addresses) or detect_addresses()
-        if addresses and not filter_ip_literals(names):
+        if not addresses or filter_ip_literals(names):
+            return
+        if permitted := filter_names_permitted_by_chain(live / "chain.pem", addresses):
             ctx.screen.print_note(
                 "the certificate has no IP address, because the CA saw this host at an address "
                 "that it cannot certify for it; to add one, run on the primary: "
-                f"certmesh host names {host} --add {addresses[0]}"
+                f"certmesh host names {host} --add {permitted[0]}"
+            )
+        else:
+            ctx.screen.print_note(
+                f"the certificate has no IP address, because {addresses[0]} is outside the "
+                "networks that this CA may certify; clients must reach this host by name"
             )
 
 
 def _print_note_if_hostname_differs(ctx: CLIContext, host: str) -> None:
     """Print a note if this host's name in the mesh differs from the machine's hostname."""
     machine = derive_node_name_from_hostname()
-    if not rejoin_hint.is_named_after(host, machine):
+    if machine != LOCALHOST and not rejoin_hint.is_named_after(host, machine):
         ctx.screen.print_note(
             f"this machine's hostname is {machine}, but its mesh name is {host}; if no other host "
             f"has that name, you can run on the primary: certmesh host rename {host} {machine}"
