@@ -237,6 +237,16 @@ def test_leave_command_on_primary_or_standby_is_rejected_with_role_specific_hint
     assert (refused.status, advice in refused.err) == (Exit.CONFLICT, True), refused.err
 
 
+@pytest.mark.parametrize("check", ["127.0.0.1:7450", ""])
+def test_leave_warns_before_it_asks_if_a_proxy_may_use_this_hosts_check(
+    member_node_paths: Paths, certmesh: Certmesh, check: str
+) -> None:
+    assert certmesh("config", "set", f"listen.check={check}").status == Exit.OK
+    result = certmesh("leave")
+    assert (result.status, member_node_paths.membership.exists()) == (Exit.USAGE, True)
+    assert ("refuses every request" in result.err) == bool(check)
+
+
 def test_leave_requires_confirmation(
     member_node_paths: Paths, fake_primary: FakeNode, certmesh: Certmesh
 ) -> None:
