@@ -1,4 +1,4 @@
-"""Pack a tree as a .deb, an .rpm or a tarball. None needs root, and none changes the tree.
+"""Pack a tree as a .deb, an .rpm or a tarball. None needs root, and none changes its content.
 
 `release` is `VERSION-REVISION`. Tests turn `compress` off, because it takes most of the time.
 """
@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from contrib.packages import timestamp
 from contrib.packages.targets import CHECKOUT, GLIBC_MINOR, HERE, PREFIX, Target
 from contrib.packages.tree import put
 
@@ -43,7 +44,10 @@ def pack_deb(tree: Path, target: Target, release: str, out: Path, *, compress: b
             put(copy / "DEBIAN" / script, (DEBIAN / script).read_bytes(), 0o755)
         # Debian 11 cannot unpack zstd. Higher levels of xz take minutes to save a tenth.
         compression = ("-Zxz", "-z1") if compress else ("-Znone",)
-        _run("dpkg-deb", "--root-owner-group", *compression, "--build", copy, file)
+        time_s = timestamp.find_source_time()
+        timestamp.set_file_times(copy, time_s)
+        for_headers = ("env", f"{timestamp.VARIABLE}={time_s}")
+        _run(*for_headers, "dpkg-deb", "--root-owner-group", *compression, "--build", copy, file)
     return file
 
 

@@ -40,6 +40,14 @@ def lay_out(tree: Path, target: Target, revision: int = 1) -> None:
     put(tree / "usr/share/doc/certmesh/CHANGELOG.md.gz", changelog)
     manual.copy(tree / "usr/share/doc/certmesh/docs")
     runtime.normalize_modes(tree)
+    clear_execute_bits(private / "lib")
+
+
+def clear_execute_bits(directory: Path) -> None:
+    """Libraries and modules are only loaded, so they must not be executable (Debian Policy 8.1)."""
+    for path in directory.rglob("*"):
+        if path.is_file() and not path.is_symlink():
+            path.chmod(0o644)
 
 
 def _unpack_own_wheel(packages: Path) -> None:

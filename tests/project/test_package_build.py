@@ -1,12 +1,14 @@
 """The parts of the package build that need no download."""
 
+import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from contrib.packages import elf, licenses, runtime, targets, tools
+from contrib.packages import elf, formats, licenses, runtime, targets, timestamp, tools, tree
 
 
 def test_both_architectures_lock_the_same_components_by_hash():
@@ -50,3 +52,25 @@ def test_cache_keeps_only_complete_entries_and_never_replaces_one(tmp_path, monk
     first = tools.make_cached("part", "one", Path.mkdir)
     assert tools.make_cached("part", "two", Path.mkdir) != first
     assert tools.make_cached("part", "one", fail) == first
+
+
+@pytest.mark.skipif(shutil.which("dpkg-deb") is None, reason="dpkg-deb is not installed")
+def test_debian_package_does_not_depend_on_when_its_files_were_written(tmp_path, monkeypatch):
+    monkeypatch.delenv(timestamp.VARIABLE, raising=False)
+    source_time, packages = timestamp.find_source_time(), set()
+    for offset_s in (-1000, 1000):
+        out = tmp_path / str(offset_s)
+        tree.put(file := out / "tree/usr/bin/certmesh", b"content")
+        os.utime(file, (source_time + offset_s,) * 2)
+        deb = formats.pack_deb(out / "tree", targets.TARGETS["amd64"], "1-1", out, compress=True)
+        packages.add(deb.read_bytes())
+    (package,) = packages
+    assert package.split()[2] == b"%d" % source_time  # in the header of the first member
+
+
+def test_source_date_epoch_replaces_the_time_of_the_commit(monkeypatch):
+    monkeypatch.setenv(timestamp.VARIABLE, "1700000000")
+    assert timestamp.find_source_time() == 1_700_000_000
+    monkeypatch.setenv(timestamp.VARIABLE, "yesterday")
+    with pytest.raises(targets.BuildError, match="yesterday"):
+        timestamp.find_source_time()
