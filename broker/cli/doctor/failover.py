@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.cli.node.options import derive_node_name_from_hostname
+from broker.cli.node.options import LOCALHOST, derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.display import standby_text, survival
 from broker.display.formatting import format_count
@@ -45,7 +45,9 @@ def evaluate_membership(
 def evaluate_host_name_mismatch(view: StatusView, hostname: str) -> Iterator[Finding]:
     """Yield a note if the member name differs from the host name, which may be intended."""
     host = view.node.host
-    if view.node.role != "member" or view.node.put_out or is_named_after(host, hostname):
+    if view.node.role != "member" or view.node.put_out:
+        return
+    if hostname == LOCALHOST or is_named_after(host, hostname):
         return
     detail = f"its name in the mesh is {host}, but its hostname is {hostname}"
     hint = f"if this is unintended, run on the primary: certmesh host rename {host} {hostname}"

@@ -256,6 +256,7 @@ def test_host_name_mismatch_suggests_rename_for_members_only() -> None:
     (found,) = failover.evaluate_host_name_mismatch(member, "birch")
     assert (found.state, found.hint.endswith("host rename nas birch")) == ("skip", True)
     assert not list(failover.evaluate_host_name_mismatch(member, "nas"))
+    assert not list(failover.evaluate_host_name_mismatch(member, "localhost"))
     assert not list(
         failover.evaluate_host_name_mismatch(status(node=node(role="standby")), "birch")
     )
