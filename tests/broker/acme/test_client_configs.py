@@ -18,10 +18,10 @@ from broker.display.acme_address import CAAddress
 from broker.display.acme_client_configs import (
     CLIENTS,
     NON_SHELL_CLIENTS,
-    ACMEClientConfigParams,
     render_client_config,
     render_client_file,
 )
+from broker.display.acme_client_configs.params import ACMEClientConfigParams
 from broker.errors import SettingsError
 from broker.settings.loading import parse_settings
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from broker.certfiles import certificate_formats as formats
 from broker.certfiles.loader import load_pki_file
 from broker.display import acme_client_configs
+from broker.display.acme_client_configs import params
 from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
 from broker.wire import guests
 from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
@@ -196,7 +197,7 @@ async def _create_acme_credentials(
         person=form.person,
     )
     acme = await broker.ask(validate_request(request), GuestEABCredentials)
-    setup = acme_client_configs.build_params(acme)
+    setup = params.build_params(acme)
     address = setup.ca_address
     config = (
         acme_client_configs.render_client_config(form.client, setup)

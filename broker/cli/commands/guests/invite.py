@@ -21,6 +21,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.display import acme_client_configs, wildcards
 from broker.display.acme_address import get_ca_address
+from broker.display.acme_client_configs import params
 from broker.errors import ConflictError
 from broker.wire.acme import CreateGuestEABCredentials
 from broker.wire.problems import ProblemCode
@@ -77,7 +78,7 @@ def invite(
         CreateGuestEABCredentials(label, names, below=domains, person=owner)
     )
     address = get_ca_address(invitation.door)
-    setup = acme_client_configs.build_params(invitation)
+    setup = params.build_params(invitation)
     if (
         client is not None
         and acme_client_configs.list_unorderable_names(client, setup.names) == setup.names
@@ -121,7 +122,7 @@ def invite(
 def _print_acme_client_config(
     ctx: CLIContext,
     client: str,
-    setup: acme_client_configs.ACMEClientConfigParams,
+    setup: params.ACMEClientConfigParams,
     paths: tuple[Path, ...],
 ) -> None:
     """Print the configuration, or what to do with the file that it was written to."""
@@ -137,7 +138,7 @@ def _print_acme_client_config(
         if client in acme_client_configs.NON_SHELL_CLIENTS:
             action = "follow the comments in it"
         ctx.screen.print_note(f"copy it to the client, {action}, then delete both copies")
-    if setup.names[0].startswith(f"{acme_client_configs.PLACEHOLDER_LABEL}."):
+    if setup.names[0].startswith(f"{params.PLACEHOLDER_LABEL}."):
         ctx.screen.print_note(f"replace {setup.names[0]} with a name that resolves to the client")
 
 
