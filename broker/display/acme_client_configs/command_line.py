@@ -58,14 +58,21 @@ if [ ! -s $id ] && [ -n "$(ls "$home/$accounts" 2>/dev/null)" ]; then
 fi
 account=
 [ ! -s $id ] || account="--account $(cat $id)"
-# add new names to an earlier certificate, unless that is from another CA
-expand=--expand
-for name in {shlex.join(name.removeprefix(WILDCARD_PREFIX) for name in setup.names)}; do
-  file=$home/renewal/$name.conf
-  [ ! -e "$file" ] || grep -qF {shlex.quote(url)} "$file" || expand=
+# name the certificate, or certbot could choose one from another CA and replace it
+set -- {shlex.join(name.removeprefix(WILDCARD_PREFIX) for name in setup.names)}
+certificate=$1
+[ ! -e "$home/renewal/$1.conf" ] || certificate=$1-certmesh
+# add new names to an earlier certificate from this CA
+for name; do
+  for earlier in "$name" "$name-certmesh"; do
+    grep -qsF {shlex.quote(url)} "$home/renewal/$earlier.conf" || continue
+    certificate=$earlier
+    break 2
+  done
 done
 status=0
-run certonly $account $expand --standalone {_format_domain_options(setup)} || status=$?
+run certonly $account --cert-name "$certificate" --renew-with-new-domains \
+  --authenticator standalone {_format_domain_options(setup)} || status=$?
 [ -s $id ] || [ ! -d "$home/$accounts" ] || ls "$home/$accounts" >$id
 exit $status
 """
@@ -76,17 +83,30 @@ def render_lego(setup: ACMEClientConfigParams) -> list[str]:
 
     If the CA requires EAB, lego needs `--eab` even to renew, but reads the key only to register.
     """
+    url = setup.ca_address.directory_url
     command = (
-        f"sudo LEGO_CA_CERTIFICATES={setup.root_certificate_path} lego --path /etc/lego "
+        f"LEGO_CA_CERTIFICATES={setup.root_certificate_path} lego --path /etc/lego "
         f"--accept-tos --email certmesh-{setup.kid}@localhost"
     )
-    options = f"--server {setup.ca_address.directory_url} --http {_format_domain_options(setup)}"
+    options = f"--server {url} --http {_format_domain_options(setup)}"
+    stem = setup.names[0].replace("*", "_").replace(":", "-")
+    script = rf"""
+# lego names the files after the first name, whichever CA they are from
+file=/etc/lego/certificates/{stem}.json
+if [ -e $file ] && ! grep -qF {shlex.quote(url.removesuffix("directory"))} $file; then
+  echo "Nothing was ordered: $file belongs to a certificate from another CA." >&2
+  echo "To keep it, replace /etc/lego with another directory throughout this setup." >&2
+  echo "To replace it, delete that file. Then run the setup again." >&2
+  exit 1
+fi
+{command} \
+  --eab --kid {setup.kid} --hmac {setup.key} \
+  {options} run
+"""
     return [
-        f"{command} \\",
-        f"  --eab --kid {setup.kid} --hmac {setup.key} \\",
-        f"  {options} run",
+        *shell.render_root_script(script),
         "# run daily from cron or a timer, in place of an earlier line for this device:",
-        f"# {command} --eab {options} renew",
+        f"# sudo {command} --eab {options} renew",
     ]
 
 
@@ -95,6 +115,7 @@ def render_dehydrated(setup: ACMEClientConfigParams) -> list[str]:
     name = f"certmesh-{setup.mesh}-{setup.label}"
     directory, state = f"/etc/dehydrated/{name}", f"/var/lib/dehydrated/{name}"
     command = f"sudo dehydrated --config {directory}/config"
+    ordered = f"{state}/ordered-{setup.kid}"
     return [
         f"sudo install -d {directory}/conf.d {state}",
         f"# this file is rewritten each time; put your own settings in {directory}/conf.d/*.sh",
@@ -114,6 +135,9 @@ def render_dehydrated(setup: ACMEClientConfigParams) -> list[str]:
         "END",
         f"echo {shlex.quote(' '.join(setup.names))} | sudo tee {directory}/domains.txt",
         f"{command} --register --accept-terms",
+        "# a certificate from before this key may be revoked, so replace it once",
+        f"[ -e {ordered} ] || {command} --cron --force &&",
+        f"  sudo touch {ordered}",
         f"# run daily from cron or a timer; the certificate is in {state}/certs",
         f"{command} --cron",
     ]

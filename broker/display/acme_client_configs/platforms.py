@@ -48,24 +48,57 @@ def render_proxmox(setup: ACMEClientConfigParams) -> list[str]:
     """Register through the API, because `pvenode` has no EAB options.
 
     The key is in standard base64, which both of Perl's decoders read. Only one reads base64url.
+    A cluster shares its accounts. A node has one certificate, and replacing it needs `--force`.
     """
-    domains = ";".join(setup.names)
-    account = "certmesh-" + re.sub("[^a-z0-9]", "-", setup.names[0])  # a cluster shares accounts
     key = setup.key.replace("-", "+").replace("_", "/") + "=" * (-len(setup.key) % 4)
-    return [
-        *shell.render_trust_store(setup, "Proxmox VE"),
-        f"pvesh create /cluster/acme/account --name {account} --contact {PLACEHOLDER_EMAIL} \\",
-        f"  --directory {setup.ca_address.directory_url} \\",
-        f"  --eab-kid {setup.kid} --eab-hmac-key {key}",
-        f"pvenode config set --acme {shlex.quote(f'account={account},domains={domains}')}",
-        "pvenode acme cert order",
-    ]
+    script = rf"""
+account=certmesh-{setup.kid} certificate=/etc/pve/local/pveproxy-ssl.pem
+names={shlex.quote(" ".join(setup.names))}
+config=$(pvenode config get)
+before=$(echo "$config" | sed -n 's/^acme: //p')
+# the web interface puts each name in a setting of its own, which must not be repeated
+separate=$(echo "$config" | sed -nE 's/^acmedomain[0-9]+: (.*domain=)?([^,]*).*/\2/p')
+listed=$(echo "$before" | sed -nE 's/.*domains=([^,]*).*/\1/p' | tr ';' ' ')
+obstacle=
+for name in $listed $separate; do
+  echo "$names" | tr ' ' '\n' | grep -qixF "$name" || obstacle="orders a certificate for $name"
+done
+[ -z "$listed$separate" ] || echo "$before" | grep -q account=certmesh- ||
+  obstacle="orders its certificate with another ACME account"
+[ ! -e $certificate ] || openssl verify -no_check_time -trusted {setup.root_certificate_path} \
+  -untrusted $certificate $certificate >/dev/null 2>&1 ||
+  obstacle="has a certificate from another CA"
+if [ -n "$obstacle" ]; then
+  settings=$(echo "$config" | grep -oE '^acme(domain[0-9]+)?' | paste -sd, -)
+  echo "The node's settings were not changed, because it $obstacle."
+  echo "To replace that, run these commands and then this setup again:"
+  files=$(ls /etc/pve/local/config /etc/pve/local/pveproxy-ssl.* 2>/dev/null | paste -sd ' ' -)
+  echo "  cp $files \$(mktemp -d ~/before-certmesh.XXXX)"
+  [ -z "$settings" ] || echo "  pvenode config set --delete $settings"
+  [ ! -e $certificate ] || echo "  pvenode cert delete"
+  exit 1
+fi >&2
+pvenode acme account info $account >/dev/null 2>&1 ||
+  pvesh create /cluster/acme/account --name $account --contact {PLACEHOLDER_EMAIL} \
+    --directory {setup.ca_address.directory_url} \
+    --eab-kid {setup.kid} --eab-hmac-key {key}
+domains=$(echo "$names" | tr ' ' '\n' | grep -vixF "$separate" | paste -sd ';' -)
+pvenode config set --acme "account=$account${{domains:+,domains=$domains}}"
+pvenode acme cert order --force || {{
+  if [ -n "$before" ]; then pvenode config set --acme "$before"
+  else pvenode config set --delete acme; fi
+  echo "The order failed, so the node's setting was put back." >&2
+  exit 1
+}}
+"""
+    return [*shell.render_trust_store(setup, "Proxmox VE"), *shell.render_root_script(script)]
 
 
 def render_home_assistant(setup: ACMEClientConfigParams) -> list[str]:
     return [
         "# Paste into Let's Encrypt app (add-on) > Configuration > Edit in YAML. Start the app,",
         "# and add an automation that starts it nightly; it renews the certificate when due.",
+        "# The app has one CA, so this ends the renewal of any certificate that it has now.",
         f"# Your DNS server must resolve {setup.ca_address.host}; see: certmesh acme show",
         "domains:",
         *(f"  - {json.dumps(name)}" for name in setup.names),

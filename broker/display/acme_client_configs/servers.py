@@ -39,9 +39,10 @@ Nothing was changed: Caddy has one account at this CA, and it belongs to another
 Find that DEVICE with `certmesh device list`, and give it the names. On the CA:
   certmesh device revoke {setup.label}
   certmesh device invite DEVICE {name_options} --for caddy
-If DEVICE was revoked, instead delete Caddy's account, which is usually
-/var/lib/caddy/.local/share/caddy/acme/{account},
-replace the eab line under /etc/caddy with the following one, and run this setup again:
+If DEVICE was revoked, instead delete Caddy's account and revoked certificates, usually in
+  /var/lib/caddy/.local/share/caddy/acme/{account}
+  /var/lib/caddy/.local/share/caddy/certificates/{account}
+Replace the eab line under /etc/caddy with this one, restart Caddy, and run this setup again:
   eab {setup.kid} {setup.key}
 END
   exit 1
@@ -109,8 +110,14 @@ resolver='certificatesResolvers:
       tlsChallenge: {{}}'
 base=/etc/traefik/traefik
 if grep -qs {setup.kid} $base.toml $base.yaml $base.yml; then exit 0; fi
+# a new file would replace the options or the other file that Traefik uses now
+is_configured_elsewhere() {{
+  [ ! -e $base.yml ] || return 1
+  pgrep -x traefik >/dev/null 2>&1 ||
+    systemctl cat traefik 2>/dev/null | grep -qiE '(--|TRAEFIK_)(entrypoints|providers)'
+}}
 # append only to a block of YAML that starts in the first column and has no resolvers
-if [ -e $base.toml ] || [ -e $base.yaml ] ||
+if [ -e $base.toml ] || [ -e $base.yaml ] || is_configured_elsewhere ||
   grep -qsiE '^[^#]*certificatesResolvers|^\.\.\.' $base.yml ||
   grep -svE '^[[:space:]]*(#|$)|^---' $base.yml | head -n 1 | grep -q '^[ {{]'; then
   echo "Nothing was changed. Add this resolver to Traefik's configuration, under another name" >&2
@@ -131,11 +138,31 @@ def render_apache(setup: ACMEClientConfigParams) -> list[str]:
     """Add a site for the new names. It loads last, so that it hides none of the user's."""
     bundle = f"/etc/apache2/certmesh-{setup.mesh}-bundle.pem"
     script = rf"""
-names=
+umask 022
+# Apache has one list of roots for all CAs
+cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} >{bundle}
+names= taken=
+# the names that Apache manages, each with the ID of its key
+managed=$(grep -Rhs '' /etc/apache2/*-enabled | tr -d '<>"\r' | awk '
+  tolower($1) ~ /^mdomain(set)?$/ {{ for (i = 2; i <= NF; i++) print $i; names = $0 }}
+  tolower($1) == "mdexternalaccountbinding" {{
+    count = split(names, list); for (i = 2; i <= count; i++) print list[i], $2 }}')
 for name in {shlex.join(setup.names)}; do
-  grep -RhsiE '^[[:space:]]*<?MDomain(Set)? ' /etc/apache2/*-enabled | tr ' >' '\n\n' |
-    grep -qixF "$name" || names="$names $name"
+  if ! echo "$managed" | grep -qixF "$name"; then names="$names $name"
+  elif ! echo "$managed" | grep -qixF "$name {setup.kid}"; then taken="$taken $name"; fi
 done
+[ -z "$taken" ] || {{
+  cat >&2 <<END
+No site was changed: Apache already orders$taken from another CA or as another device.
+To use this device instead, put these lines in an <MDomainSet> of only its names:
+    MDCertificateAuthority {setup.ca_address.directory_url}
+    MDExternalAccountBinding {setup.kid} {setup.key}
+Outside that block, Apache needs: MDCACertificateFile {bundle}
+Delete the old certificate, which is usually in /etc/apache2/md/domains/NAME
+Then restart Apache, reload it a minute later, and run this setup again.
+END
+  exit 1
+}}
 set -f; set -- $names; set +f
 [ $# != 0 ] || {{ echo "Apache already manages these names"; exit 0; }}
 site=zz-certmesh-$(echo "$1" | tr '*:' __)
@@ -164,9 +191,6 @@ advise() {{
   printf 'Apache did not load the change, so it was undone. Add these settings:\n%s\n' "$settings"
   echo "They need the modules ssl and md."
 }}
-umask 022
-# Apache has one list of roots for all CAs
-cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} >{bundle}
 [ -e "$file" ] || {{ keep "$file"; printf '%s\n' "$settings" >"$file"; }}
 for module in ssl md; do
   [ -e /etc/apache2/mods-enabled/$module.load ] ||
@@ -200,15 +224,30 @@ server {
 }"""
     script = rf"""
 file=/etc/nginx/conf.d/certmesh.conf resolver=/etc/nginx/conf.d/certmesh-resolver.conf
-names= settings=
-for name in {shlex.join(setup.names)}; do
-  grep -s '^[[:space:]]*server_name ' $file | tr ' ;' '\n\n' | grep -qixF "$name" ||
-    names="$names $name"
-done
-[ -n "$names" ] || {{ echo "$file already has these names"; exit 0; }}
+# a new file must load last, because the first server on a port is its default
+if [ ! -e $file ]; then
+  file=/etc/nginx/conf.d/zz-certmesh.conf
+  [ -e $file ] || ! grep -qs '^[[:space:]]*include .*sites-enabled/' /etc/nginx/nginx.conf ||
+    file=/etc/nginx/sites-enabled/zz-certmesh.conf
+fi
 # each device has one issuer
 issuer=$(grep -s '' $file |
   awk '$1 == "acme_issuer" {{ n = $2 }} /{setup.kid}/ {{ print n; exit }}')
+names= settings=
+for name in {shlex.join(setup.names)}; do
+  if ! grep -s '^[[:space:]]*server_name ' $file | tr ' ;' '\n\n' | grep -qixF "$name"; then
+    names="$names $name"
+  elif [ -z "$issuer" ]; then
+    cat >&2 <<END
+Nothing was changed: $file has $name for another device.
+Delete that server block and run this setup again. Or, if the other device was revoked, empty its
+issuer's state_path, put this line in the issuer, and restart nginx:
+    external_account_key {setup.kid} data:{setup.key};
+END
+    exit 1
+  fi
+done
+[ -n "$names" ] || {{ echo "$file already has these names"; exit 0; }}
 if [ -z "$issuer" ]; then
   issuer=certmesh
   [ ! -e $file ] || issuer=certmesh_{setup.kid}
@@ -235,11 +274,12 @@ advise() {{
 }}
 count_conflicts() {{ nginx -t 2>&1 | grep -c 'conflicting server name' || :; }}
 before=$(count_conflicts)
-# unless nginx.conf names a DNS server, use the one of this machine
-if [ ! -e $resolver ] && ! grep -qs '^[[:space:]]*resolver ' /etc/nginx/nginx.conf; then
+# unless nginx has a DNS server for all sites, use the one of this machine
+if [ ! -e $resolver ]; then
   keep $resolver
   awk '$1 == "nameserver" && $2 !~ /%/ {{ if ($2 ~ /:/) $2 = "[" $2 "]";
     print "resolver " $2 ";"; exit }}' /etc/resolv.conf >$resolver
+  if nginx -t 2>&1 | grep -q '"resolver" directive is duplicate'; then rm $resolver; fi
 fi
 keep $file
 printf '\n%s\n' "$settings" >>$file
@@ -247,6 +287,7 @@ nginx -t
 [ "$(count_conflicts)" = "$before" ]
 systemctl reload nginx
 finish
+echo "the server is in $file"
 """
     return [
         f"# requires the nginx module {NGINX_MODULE}",

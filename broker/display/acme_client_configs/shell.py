@@ -32,7 +32,8 @@ def render_hosts_file(ca: CAAddress) -> list[str]:
     return [
         "# add the CA's name to /etc/hosts unless it already resolves",
         "# (a standby that is added later needs a line too; for DNS records: certmesh acme show)",
-        f"getent hosts {ca.name} >/dev/null || ({hosts}) | sudo tee -a /etc/hosts",
+        f"getent hosts {ca.name} >/dev/null ||",
+        f'  ([ -z "$(tail -c 1 /etc/hosts)" ] || echo; {hosts}) | sudo tee -a /etc/hosts',
     ]
 
 

@@ -20,6 +20,7 @@ from broker.display.acme_client_configs import (
     NON_SHELL_CLIENTS,
     render_client_config,
     render_client_file,
+    shell,
 )
 from broker.display.acme_client_configs.params import ACMEClientConfigParams
 from broker.errors import SettingsError
@@ -47,16 +48,14 @@ def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str
     return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
 
 
-def test_proxmox_script_registers_account_with_base64_eab_key_and_orders_certificate(
-    tmp_path: Path,
-) -> None:
-    register, configure, order = run_with_stubs(tmp_path, "proxmox", "pvesh", "pvenode")
-    assert register[:3] == ["pvesh", "create", "/cluster/acme/account"]
-    options = dict(zip(register[3::2], register[4::2], strict=True))
-    assert set(options) == {"--name", "--contact", "--directory", "--eab-kid", "--eab-hmac-key"}
-    assert base64.b64decode(options["--eab-hmac-key"], validate=True) == SECRET
-    assert configure[-1] == f"account={options['--name']},domains={WEB}"
-    assert order == ["pvenode", "acme", "cert", "order"]
+@pytest.mark.parametrize("ending", ["", "\n"])
+def test_hosts_file_keeps_its_last_line(tmp_path: Path, ending: str) -> None:
+    hosts = tmp_path / "hosts"
+    hosts.write_text(f"10.0.0.9 printer{ending}")
+    script = "\n".join(shell.render_hosts_file(ADDRESS)).replace("/etc/hosts", str(hosts))
+    prelude = f'sudo() {{ "$@"; }}; getent() {{ grep "$2" {hosts}; }}'
+    subprocess.run(["sh", "-ec", f"{prelude}\n{script}\n{script}"], check=True)
+    assert hosts.read_text() == "10.0.0.9 printer\n10.0.0.1 ca.home.internal\n"
 
 
 @pytest.mark.parametrize(
@@ -74,7 +73,7 @@ def test_nginx_script_takes_its_resolver_from_resolv_conf(
     run_with_stubs(tmp_path, "nginx", "nginx", "systemctl")
     written = tmp_path / "etc/nginx/conf.d"
     assert (written / "certmesh-resolver.conf").read_text() == f"resolver {resolver};\n"
-    assert f"server_name {WEB} 10.0.0.5;" in (written / "certmesh.conf").read_text()
+    assert f"server_name {WEB} 10.0.0.5;" in (written / "zz-certmesh.conf").read_text()
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,9 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,7 @@ from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder, Store
 
 from tests.support.faults.real_node import RealNode
+from tests.support.polling import eventually
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     make_env_with_library_paths,
@@ -122,3 +126,26 @@ class AcmeClientHost:
                 PolicyBuilder().store(Store([root])).build_server_verifier(x509.DNSName(name))
             )
             verifier.verify(leaf, intermediates)
+
+
+@contextmanager
+def run_invited_ca(port: int) -> Iterator[RealNode]:
+    """Run a new mesh that accepts only invited ACME clients. It uses three ports."""
+    node = RealNode.create(port)
+    try:
+        node.certmesh("up")
+        eventually(node.is_status_ok)
+        node.certmesh("acme", "enable", "--port", str(port + 2), "--mode", "invited")
+        yield node
+    finally:
+        node.stop_and_delete()
+
+
+@contextmanager
+def create_host(node: RealNode) -> Iterator[AcmeClientHost]:
+    with tempfile.TemporaryDirectory(prefix="cma-", dir="/tmp") as workdir:
+        yield AcmeClientHost(Path(workdir), node)
+
+
+def read_tree(directory: Path) -> dict[Path, bytes | None]:
+    return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}

@@ -1,11 +1,13 @@
-"""Run the printed ACME setups repeatedly, and beside a configuration that the user already has."""
+"""Run the web servers' ACME setups repeatedly, and beside the user's own configuration."""
 
+import json
+import os
 import re
 import shutil
+import signal
 import socket
 import ssl
 import stat
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,32 +21,32 @@ from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
     run_server_process,
+    skip_if_shared_libraries_missing,
+    wait_for_port,
 )
-from tests.system.services.acme_client_host import AcmeClientHost
+from tests.system.services.acme_client_host import (
+    AcmeClientHost,
+    create_host,
+    read_tree,
+    run_invited_ca,
+)
 
 PORT = reserve_ports()
-ACME_PORT, HTTPS, HTTP = PORT + 2, PORT + 3, PORT + 4
+HTTPS, HTTP = PORT + 3, PORT + 4
+NGINX_TEMPORARY_FILES = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
 pytestmark = [pytest.mark.faults, pytest.mark.mesh]
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RealNode]:
-    """Provide a running node that accepts only invited ACME clients."""
-    created = RealNode.create(PORT)
-    try:
-        created.certmesh("up")
-        eventually(created.is_status_ok)
-        created.certmesh("acme", "enable", "--port", str(ACME_PORT), "--mode", "invited")
+    with run_invited_ca(PORT) as created:
         yield created
-    finally:
-        created.stop_and_delete()
 
 
 @pytest.fixture
 def host(node: RealNode) -> Iterator[AcmeClientHost]:
-    workdir = Path(tempfile.mkdtemp(prefix="cma-", dir="/tmp"))
-    yield AcmeClientHost(workdir, node)
-    shutil.rmtree(workdir, ignore_errors=True)
+    with create_host(node) as created:
+        yield created
 
 
 @contextmanager
@@ -83,14 +85,28 @@ def fetch(host: AcmeClientHost, name: str, port: int = HTTPS) -> str:
         return ""
 
 
+def fetch_certificate(host: AcmeClientHost, name: str) -> bytes | None:
+    """Return the certificate that is served for `name`, if it is a valid one of the mesh."""
+    trust = ssl.create_default_context(cafile=str(host.pool.home / "trust/ca.pem"))
+    try:
+        with (
+            socket.create_connection(("127.0.0.1", HTTPS), 5) as plain,
+            trust.wrap_socket(plain, server_hostname=name) as wire,
+        ):
+            return wire.getpeercert(binary_form=True)
+    except OSError:
+        return None
+
+
+def wait_for_certificate(host: AcmeClientHost, name: str, old: bytes | None = None) -> bytes | None:
+    eventually(lambda: fetch_certificate(host, name) not in {None, old}, within_s=60)
+    return fetch_certificate(host, name)
+
+
 def invite_caddy(host: AcmeClientHost, label: str, name: str) -> str:
     """Return a setup whose new sites answer by themselves, without a backend."""
     script = host.get_guest_invite_output("caddy", label, name)
     return script.replace("reverse_proxy localhost:8080", "respond new")
-
-
-def read_tree(directory: Path) -> dict[Path, bytes | None]:
-    return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
 def test_caddy_gains_a_second_name_and_keeps_every_site(host: AcmeClientHost) -> None:
@@ -159,143 +175,280 @@ def test_caddy_refuses_a_second_device_and_its_advice_works(host: AcmeClientHost
         eventually(lambda: fetch(host, "d2.home.arpa"), within_s=60)
 
 
-def add_names_and_renew(
-    host: AcmeClientHost, client: str, chain: str, renewal: str, force: str
-) -> None:
-    """Set up a device, add a name, repeat that, set up a second device, and renew the first."""
-    label = client.replace(".", "")
-    first, second, other = (f"{label}{number}.home.arpa" for number in (1, 2, 3))
-    host.run_invite_commands(client, label, first)
-    script = host.get_guest_invite_output(client, label, second)
-    host.run_shell_script(script)
-    host.run_shell_script(script)
-    host.run_invite_commands(client, f"{label}-b", other)
-    host.verify_chain(host.workdir / chain.format(label=f"{label}-b", name=other), other)
-    path = host.workdir / chain.format(label=label, name=first)
-    before = path.read_bytes()
-    (line,) = re.findall(renewal, script, re.MULTILINE)
-    host.run_shell_script(f"{line} {force}")
-    assert path.read_bytes() != before
-    host.verify_chain(path, first, second)
+def test_caddy_renews_by_itself(host: AcmeClientHost) -> None:
+    """Only Caddy's JSON can make a new certificate due."""
+    with run_caddy(host, "") as caddyfile:
+        host.run_shell_script(invite_caddy(host, "renews", "r.home.arpa"))
+        first = wait_for_certificate(host, "r.home.arpa")
+        config = json.loads(host.try_shell_script(f"caddy adapt --config {caddyfile}").stdout)
+        for policy in config["apps"]["tls"]["automation"]["policies"]:
+            policy["renewal_window_ratio"] = 1
+        config["apps"]["tls"]["automation"]["renew_interval"] = "2s"
+        (host.workdir / "due.json").write_text(json.dumps(config))
+        host.run_shell_script(f"caddy reload --config {host.workdir}/due.json")
+        wait_for_certificate(host, "r.home.arpa", first)
 
 
-def test_lego_gains_names_and_renews(host: AcmeClientHost) -> None:
-    host.install_client_wrapper("lego")
-    chain = "etc/lego/certificates/{name}.crt"
-    add_names_and_renew(host, "lego", chain, r"^# (sudo .*)", "--days 999 --no-random-sleep")
+def test_caddy_advice_for_a_revoked_device_replaces_its_certificate(host: AcmeClientHost) -> None:
+    with run_caddy(host, "") as caddyfile:
+        host.run_shell_script(invite_caddy(host, "lost", "v.home.arpa"))
+        revoked = wait_for_certificate(host, "v.home.arpa")
+        host.pool.certmesh("device", "revoke", "lost", "--yes")
+        script = invite_caddy(host, "found", "v.home.arpa")
+        refused = host.try_shell_script(script)
+        assert refused.returncode == 1
+        storage = host.workdir / "caddy"
+        for name in re.findall(r"/\.local/share/caddy/([\w./-]+)", refused.stderr):
+            shutil.rmtree(storage / name)
+        (line,) = re.findall(r"^ +(eab .*)", refused.stderr, re.MULTILINE)
+        snippet = caddyfile.parent / "certmesh-pool/tls"
+        snippet.write_text(re.sub("eab .*", line, snippet.read_text()))
+    with run_caddy(host):
+        host.run_shell_script(script)
+        wait_for_certificate(host, "v.home.arpa", revoked)
 
 
-def test_certbot_gains_names_and_renews(host: AcmeClientHost) -> None:
-    workdir = host.workdir
-    host.install_client_wrapper(
-        "certbot",
-        f"--config-dir {workdir}/etc/letsencrypt --work-dir {workdir}/w --logs-dir {workdir}/log",
-    )
-    chain = "etc/letsencrypt/live/{name}/fullchain.pem"
-    force = "--force-renewal --no-random-sleep-on-renew"
-    add_names_and_renew(host, "certbot", chain, r"^# (sudo .*)", force)
-
-
-def test_dehydrated_gains_names_and_renews_beside_the_users_configuration(
-    host: AcmeClientHost,
-) -> None:
-    find_program_or_skip_test("curl")  # dehydrated is a shell script that needs curl and hexdump
-    host.install_client_wrapper("hexdump")
-    host.install_client_wrapper("dehydrated")
-    own = [host.workdir / "etc/dehydrated" / name for name in ("config", "domains.txt")]
-    for path in own:
-        path.write_text("# mine\n")
-    chain = "var/lib/dehydrated/certmesh-pool-{label}/certs/{name}/fullchain.pem"
-    add_names_and_renew(host, "dehydrated", chain, r"^(sudo .* --cron)$", "--force")
-    assert [path.read_text() for path in own] == ["# mine\n"] * 2
-
-
-def test_traefik_setup_adds_its_resolver_once_and_keeps_other_resolvers(
-    host: AcmeClientHost,
-) -> None:
-    script = host.get_guest_invite_output("traefik", "traefik", "t.home.arpa")
+def write_traefik_config(host: AcmeClientHost, more: str = "") -> Path:
     config = host.workdir / "etc/traefik/traefik.yml"
-    config.parent.mkdir()
-    config.write_text("log: {level: INFO}")
-    host.run_shell_script(script)
+    config.parent.mkdir(exist_ok=True)
+    config.write_text(
+        "global: {checkNewVersion: false, sendAnonymousUsage: false}\n"
+        f"entryPoints:\n  web: {{address: '127.0.0.1:{HTTP}'}}\n"
+        f"  websecure: {{address: '127.0.0.1:{HTTPS}'}}\n"
+        f"ping: {{manualRouting: true}}\n{more}"
+        f"providers: {{file: {{filename: {host.workdir}/routers.yml}}}}"
+    )
+    return config
+
+
+@contextmanager
+def run_traefik(host: AcmeClientHost, *names: str) -> Iterator[None]:
+    """Serve the user's own site, and these names with the printed resolver."""
+    routers = {
+        name.partition(".")[0]: {"rule": f"Host(`{name}`)", "service": "ping@internal"}
+        | ({"tls": {"certResolver": "certmesh"}} if name in names else {})
+        for name in ("own.home.arpa", *names)
+    }
+    (host.workdir / "routers.yml").write_text(yaml.safe_dump({"http": {"routers": routers}}))
+    option = f"--configFile={host.workdir}/etc/traefik/traefik.yml"
+    with run_server_process([find_program_or_skip_test("traefik"), option], host.workdir / "log"):
+        eventually(lambda: fetch(host, "own.home.arpa", HTTP).endswith("OK"))
+        yield
+
+
+def test_traefik_gains_a_second_name_keeps_its_site_and_renews(host: AcmeClientHost) -> None:
+    config = write_traefik_config(host)
+    host.run_invite_commands("traefik", "traefik", "t1.home.arpa")
+    with run_traefik(host, "t1.home.arpa"):
+        first = wait_for_certificate(host, "t1.home.arpa")
     before = config.read_text()
-    assert set(yaml.safe_load(before)) == {"log", "certificatesResolvers"}
-    host.run_shell_script(script)
+    host.run_invite_commands("traefik", "traefik", "t2.home.arpa")
     assert config.read_text() == before
-    own = "certificatesResolvers:\n  public: {}\n"
-    config.write_text(own)
+    with run_traefik(host, "t1.home.arpa", "t2.home.arpa"):
+        wait_for_certificate(host, "t2.home.arpa")
+        assert fetch_certificate(host, "t1.home.arpa") == first
+    # Traefik renews a certificate that it expects to last a year when four months remain.
+    config.write_text(before.replace("certificatesDuration: 2160", "certificatesDuration: 8760"))
+    with run_traefik(host, "t1.home.arpa"):
+        wait_for_certificate(host, "t1.home.arpa", first)
+
+
+def test_traefik_with_its_own_resolver_gets_a_certificate_by_the_advice(
+    host: AcmeClientHost,
+) -> None:
+    key = "certificatesResolvers:\n"
+    server = f"caServer: 'https://127.0.0.1:{HTTP}', storage: {host.workdir}/own.json"
+    config = write_traefik_config(host, f"{key}  own: {{acme: {{{server}, tlsChallenge: {{}}}}}}\n")
+    before = config.read_text()
+    script = host.get_guest_invite_output("traefik", "beside", "t3.home.arpa")
     result = host.try_shell_script(script)
-    assert (result.returncode, config.read_text()) == (1, own)
+    assert (result.returncode, config.read_text()) == (1, before)
+    config.write_text(before.replace(key, result.stderr[result.stderr.index(key) :]))
+    host.run_shell_script(script)
+    with run_traefik(host, "t3.home.arpa"):
+        wait_for_certificate(host, "t3.home.arpa")
+
+
+def test_traefik_gets_a_new_file_only_if_it_is_not_configured_by_options(
+    host: AcmeClientHost,
+) -> None:
+    """Traefik ignores its options once it finds a file."""
+    host.install_client_wrapper("pgrep", f"--parent {os.getpid()}")
+    script = host.get_guest_invite_output("traefik", "options", "t4.home.arpa")
+    config = host.workdir / "etc/traefik/traefik.yml"
+    options = ["--global.checkNewVersion=false", f"--entryPoints.web.address=127.0.0.1:{HTTP}"]
+    with run_server_process([find_program_or_skip_test("traefik"), *options], host.workdir / "log"):
+        eventually(lambda: fetch(host, "own.home.arpa", HTTP))
+        result = host.try_shell_script(script)
+    assert (result.returncode, config.exists()) == (1, False)
     assert "caServer:" in result.stderr
+    host.run_shell_script(script)
+    created = config.read_text()
+    write_traefik_config(host, created)
+    with run_traefik(host, "t4.home.arpa"):
+        wait_for_certificate(host, "t4.home.arpa")
+
+
+def install_apache(host: AcmeClientHost) -> Path:
+    """Let the setup test its result with the real Apache, and return the main file."""
+    program, workdir = find_program_or_skip_test("apache2"), host.workdir
+    modules = Path(program).parents[1] / "lib/apache2/modules"
+    skip_if_shared_libraries_missing(modules / "mod_md.so")
+    names = ("mpm_event", "authz_core", "socache_shmcb", "ssl", "md")
+    main = workdir / "apache2.conf"
+    main.write_text(
+        "".join(f"LoadModule {name}_module {modules}/mod_{name}.so\n" for name in names)
+        + f"ServerRoot {workdir}\nPidFile pid\nErrorLog /dev/stderr\nServerName localhost\n"
+        f"Listen 127.0.0.1:{HTTPS} https\nListen 127.0.0.1:{HTTP} http\n"
+        f"MDPortMap http:{HTTP} https:{HTTPS}\nMDStoreDir md\nDefaultRuntimeDir {workdir}\n"
+        "User nobody\nGroup nogroup\nIncludeOptional etc/apache2/sites-enabled/*.conf\n"
+    )
+    workdir.chmod(0o755)
+    host.add_script_to_path("apache2ctl", f"exec {program} -t -f {main}")
+    return main
+
+
+def invite_apache(host: AcmeClientHost, label: str, name: str) -> str:
+    return host.get_guest_invite_output("apache", label, name).replace("*:443>", f"*:{HTTPS}>")
+
+
+def serve_next_certificate(host: AcmeClientHost, name: str, old: bytes | None) -> bytes | None:
+    """Start Apache, and reload it as the nightly job does once it has a new certificate."""
+    main = host.workdir / "apache2.conf"
+    command = [find_program_or_skip_test("apache2"), "-D", "FOREGROUND", "-f", str(main)]
+    with run_server_process(command, host.workdir / "log") as pid:
+        eventually((host.workdir / f"md/staging/{name}/pubcert.pem").exists, within_s=60)
+        os.kill(pid, signal.SIGUSR1)
+        return wait_for_certificate(host, name, old)
+
+
+def test_apache_renews_by_itself(host: AcmeClientHost) -> None:
+    main = install_apache(host)
+    host.run_shell_script(invite_apache(host, "renewing", "a1.home.arpa"))
+    first = serve_next_certificate(host, "a1.home.arpa", None)
+    main.write_text(f"{main.read_text()}MDRenewWindow 100d\n")
+    serve_next_certificate(host, "a1.home.arpa", first)
 
 
 def test_apache_setup_that_does_not_load_is_undone(host: AcmeClientHost) -> None:
-    host.add_script_to_path("apache2ctl", "exit 1")
-    result = host.try_shell_script(host.get_guest_invite_output("apache", "a", "a.home.arpa"))
+    main = install_apache(host)
+    main.write_text(re.sub("(?m)^(LoadModule md_|MD).*", "", main.read_text()))
+    result = host.try_shell_script(invite_apache(host, "a", "a2.home.arpa"))
     assert result.returncode == 1
     assert "MDExternalAccountBinding" in result.stderr
     assert not [*host.workdir.glob("etc/apache2/sites-*/*")]
 
 
-def test_nginx_setup_keeps_edits_and_is_undone_without_the_module(host: AcmeClientHost) -> None:
-    """The ACME module cannot be installed, so a stub stands in for an nginx that has it."""
-    directory = host.workdir / "etc/nginx"
-    config = directory / "conf.d/certmesh.conf"
-    (host.workdir / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
-    (directory / "nginx.conf").write_text(
-        f"pid {directory}/pid; events {{}} http {{ include {directory}/conf.d/*.conf; }}"
-    )
-    host.install_client_wrapper("nginx", f"-e stderr -c {directory}/nginx.conf")
-    result = host.try_shell_script(host.get_guest_invite_output("nginx", "n", "n1.home.arpa"))
-    assert result.returncode == 1
-    assert 'unknown directive "acme_issuer"' in result.stderr
-    assert not [*config.parent.iterdir()]
+def test_apache_name_of_a_revoked_device_gets_a_certificate_by_the_advice(
+    host: AcmeClientHost,
+) -> None:
+    install_apache(host)
+    host.run_shell_script(invite_apache(host, "gone", "a3.home.arpa"))
+    revoked = serve_next_certificate(host, "a3.home.arpa", None)
+    host.pool.certmesh("device", "revoke", "gone", "--yes")
+    script = invite_apache(host, "back", "a3.home.arpa")
+    before = read_tree(host.workdir / "etc/apache2")
+    result = host.try_shell_script(script)
+    assert (result.returncode, read_tree(host.workdir / "etc/apache2")) == (1, before)
+    (site,) = host.workdir.glob("etc/apache2/sites-available/*")
+    (line,) = re.findall("MDExternalAccountBinding .*", result.stderr)
+    site.write_text(re.sub("MDExternalAccountBinding .*", line, site.read_text()))
+    (stored,) = re.findall(r"md/domains/\S+", result.stderr)
+    shutil.rmtree(host.workdir / stored.replace("NAME", "a3.home.arpa"))
+    host.run_shell_script(script)
+    serve_next_certificate(host, "a3.home.arpa", revoked)
 
-    host.add_script_to_path("nginx", "exit 0")
-    host.run_invite_commands("nginx", "n", "n1.home.arpa")
+
+NGINX_WITHOUT_ACME = r"""
+rm -rf "$copy"; cp -r "$original" "$copy"
+find "$copy" -type f -exec sed -i -e '/^acme_issuer/,/^}/d' -e '/acme_certificate /d' \
+  -e '/ssl_certificate_cache/d' -e "s,\$acme_certificate\(_key\)\?,$original/own.pem," {} +
+exec "$nginx" -e stderr -c "$copy/nginx.conf" "$@"
+"""
+"""Runs the real nginx on a copy of its configuration without the directives of the ACME module,
+which neither Debian nor conda-forge has."""
+
+
+def install_nginx(host: AcmeClientHost, files: dict[str, str], *includes: str) -> Path:
+    directory = host.workdir / "etc/nginx"
+    (directory / "sites-enabled").mkdir()
+    (host.workdir / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
+    host.run_shell_script(
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=own "
+        f"-keyout - -out - >{directory}/own.pem"
+    )
+    lines = [f"{kind}_temp_path {host.workdir}/tmp;" for kind in NGINX_TEMPORARY_FILES]
+    lines += [f"include {pattern};" for pattern in ("conf.d/*.conf", *includes)]
+    main = f"pid {host.workdir}/pid; events {{}}\nhttp {{\naccess_log off;\n"
+    for name, text in (files | {"nginx.conf": main + "\n".join(lines) + "\n}\n"}).items():
+        (directory / name).write_text(text)
+    paths = f"original={directory} copy={host.workdir}/copy"
+    program = find_program_or_skip_test("nginx")
+    host.add_script_to_path("nginx", f"{paths} nginx={program}{NGINX_WITHOUT_ACME}")
+    return directory
+
+
+def make_nginx_site(name: str) -> str:
+    return (
+        f"server {{ listen 127.0.0.1:{HTTPS} ssl; server_name {name}; return 200 own;\n"
+        "ssl_certificate own.pem; ssl_certificate_key own.pem; }\n"
+    )
+
+
+def invite_nginx(host: AcmeClientHost, label: str, name: str) -> str:
+    script = host.get_guest_invite_output("nginx", label, name)
+    return script.replace("listen 443 ", f"listen 127.0.0.1:{HTTPS} ")
+
+
+def test_nginx_setup_is_undone_without_the_module(host: AcmeClientHost) -> None:
+    directory = install_nginx(host, {})
+    host.install_client_wrapper("nginx", f"-e stderr -c {directory}/nginx.conf")
+    before = read_tree(directory)
+    result = host.try_shell_script(invite_nginx(host, "bare", "n0.home.arpa"))
+    assert (result.returncode, read_tree(directory)) == (1, before)
+    assert 'unknown directive "acme_issuer"' in result.stderr
+
+
+def test_nginx_gains_a_second_name_and_keeps_edits(host: AcmeClientHost) -> None:
+    directory = install_nginx(host, {"conf.d/own.conf": "resolver 127.0.0.2;\n"})
+    host.run_shell_script(invite_nginx(host, "n", "n1.home.arpa"))
+    (config,) = directory.glob("conf.d/*certmesh*")
     edited = config.read_text() + "# mine\n"
     config.write_text(edited)
     for _ in range(2):
-        host.run_invite_commands("nginx", "n", "n2.home.arpa")
+        host.run_shell_script(invite_nginx(host, "n", "n2.home.arpa"))
     text = config.read_text()
     assert text.startswith(edited)
     assert re.findall(r"server_name (.*);", text) == ["n1.home.arpa", "n2.home.arpa"]
     assert re.findall(r"acme_(?:issuer|certificate) (\w+)", text) == ["certmesh"] * 3
 
 
-def test_acme_sh_gains_names_and_renews(host: AcmeClientHost) -> None:
-    find_program_or_skip_test("curl")
-    host.install_client_wrapper("acme.sh")
-    host.run_invite_commands("acme.sh", "sh", "sh2.home.arpa")
-    second = host.try_shell_script(host.get_guest_invite_output("acme.sh", "sh", "sh1.home.arpa"))
-    assert second.returncode == 0, second.stderr
-    host.run_invite_commands("acme.sh", "sh-b", "sh3.home.arpa")
-    (other,) = host.workdir.glob(".acme.sh-certmesh-pool-*/sh3.home.arpa_ecc/fullchain.cer")
-    host.verify_chain(other, "sh3.home.arpa")
-    chain = host.workdir / ".acme.sh-certmesh-pool/sh2.home.arpa_ecc/fullchain.cer"
-    before = chain.read_bytes()
-    host.run_shell_script(f"{second.stdout.splitlines()[-1]} --force")
-    assert chain.read_bytes() != before
-    host.verify_chain(chain, "sh1.home.arpa", "sh2.home.arpa")
+def test_nginx_setup_is_undone_if_another_server_has_the_name(host: AcmeClientHost) -> None:
+    directory = install_nginx(host, {"conf.d/own.conf": make_nginx_site("n3.home.arpa")})
+    before = read_tree(directory)
+    result = host.try_shell_script(invite_nginx(host, "taken", "n3.home.arpa"))
+    assert (result.returncode, read_tree(directory)) == (1, before)
+    assert "conflicting server name" in result.stderr
+    assert "acme_certificate certmesh;" in result.stderr
 
 
-def test_uacme_gains_names_and_renews(host: AcmeClientHost) -> None:
-    """The test mounts a private system trust store, because uacme can use no other."""
-    workdir = host.workdir
-    store = workdir / "etc/ssl/certs/ca-certificates.crt"
-    host.bind_mount_file("/etc/ssl/certs/ca-certificates.crt", store)
-    host.add_script_to_path(
-        "update-ca-certificates", f"cat {workdir}/usr/local/share/ca-certificates/* >{store}"
-    )
-    host.install_client_wrapper("uacme")
-    host.run_invite_commands("uacme", "u", "u1.home.arpa")
-    script = host.get_guest_invite_output("uacme", "u", "u2.home.arpa")
-    host.run_shell_script(script)
-    host.run_invite_commands("uacme", "u-b", "u3.home.arpa")
-    (other,) = workdir.glob("etc/ssl/uacme-certmesh-*/u3.home.arpa/cert.pem")
-    host.verify_chain(other, "u3.home.arpa")
-    (chain,) = workdir.glob("etc/ssl/uacme-certmesh-*/u1.home.arpa/cert.pem")
-    before = chain.read_bytes()
-    host.run_shell_script(script.splitlines()[-1].replace(" issue ", " --force issue "))
-    assert chain.read_bytes() != before
-    host.verify_chain(chain, "u1.home.arpa", "u2.home.arpa")
+def test_nginx_setup_fails_if_a_name_has_the_key_of_a_revoked_device(host: AcmeClientHost) -> None:
+    directory = install_nginx(host, {})
+    host.run_shell_script(invite_nginx(host, "before", "n4.home.arpa"))
+    host.pool.certmesh("device", "revoke", "before", "--yes")
+    before = read_tree(directory)
+    result = host.try_shell_script(invite_nginx(host, "after", "n4.home.arpa"))
+    assert (result.returncode, read_tree(directory)) == (1, before)
+    assert "external_account_key" in result.stderr
+
+
+@pytest.mark.parametrize("file", ["conf.d/default.conf", "sites-enabled/www"])
+def test_nginx_site_of_the_user_remains_the_default(host: AcmeClientHost, file: str) -> None:
+    includes = ["sites-enabled/*"] if file.startswith("sites") else []
+    install_nginx(host, {file: make_nginx_site("own.lan")}, *includes)
+    host.run_shell_script(invite_nginx(host, "last", "n5.home.arpa"))
+    command = [str(host.workdir / "bin/nginx"), "-g", "daemon off;"]
+    with run_server_process(command, host.workdir / "log"):
+        wait_for_port(HTTPS, host.workdir / "log")
+        answer = host.try_shell_script(f"curl -sk --noproxy '*' https://127.0.0.1:{HTTPS}/")
+    assert answer.stdout == "own"
