@@ -160,6 +160,48 @@ def run_shell(script):
     return subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
 
 
+def paste(setup, directory):
+    """Run a setup's file commands on the configuration in `directory`."""
+    prelude = "".join(f"{name}() {{ :; }}; " for name in ("systemctl", "a2enmod", "a2ensite"))
+    prelude += 'sudo() { "$@"; }; set -e\n'
+    done = run_shell(prelude + setup.replace("/etc/haproxy/haproxy.cfg", f"{directory}/main"))
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("program", "file"),
+    [
+        ("nginx", "conf.d/certmesh-web.conf"),
+        ("apache", "sites-available/certmesh-web.conf"),
+        ("mosquitto", "conf.d/certmesh-web.conf"),
+        ("haproxy", "main"),
+    ],
+)
+def test_setup_that_is_pasted_again_keeps_the_users_edits(instruct_beside, tmp_path, program, file):
+    path = tmp_path / file
+    path.parent.mkdir(exist_ok=True)
+    setup = instruct_beside(program, {}).setup
+    paste(setup, tmp_path)
+    assert "/tls/web/" in path.read_text()
+    edited = path.read_text() + "mine\n"
+    path.write_text(edited)
+    paste(setup, tmp_path)
+    assert path.read_text() == edited
+    assert not instruct_beside(program, {}).setup
+
+
+def test_new_sample_replaces_a_placeholder_only_until_that_is_edited(instruct_beside, tmp_path):
+    path = tmp_path / "conf.d/certmesh-web.conf"
+    path.parent.mkdir()
+    paste(instruct_beside("nginx", {}).setup.replace("web.lan", "former.lan"), tmp_path)
+    setup = instruct_beside("nginx", {}).setup
+    paste(setup, tmp_path)
+    assert "former.lan" not in path.read_text()
+    path.write_text("mine")
+    paste(setup, tmp_path)
+    assert path.read_text() == "mine"
+
+
 @pytest.mark.parametrize("name", ["mariadb", "slapd"])
 def test_refused_step_does_not_restart_the_server(name):
     done = run_shell('sudo() { echo "$1"; false; }\n' + presets.load("debian")[name].setup)

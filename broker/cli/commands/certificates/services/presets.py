@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import hashlib
 import os
 import re
 import shutil
@@ -69,6 +70,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     config_dir: str = ""
     former_directory: str = ""
     syntax: virtual_hosts.Syntax | None = None
+    own_file: str = ""
     sample_file: str = ""
     proxy: Literal["caddy", "traefik"] | None = None
     advice: dict[str, str] = {}
@@ -158,6 +160,9 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             settings = self.settings.format(**values)
             if f"[::]:{port}" not in endpoints:
                 values["ipv6"] = ""  # the sample would get the other sites' IPv6 clients
+        if self.own_file:
+            own_file = self._get_own_file(config.label)
+            values.update(own_file=own_file, unless_written=_format_guard(own_file))
         shell, setup = "a shell", self.setup.format(**values)
         if not shutil.which("sudo", path=TOOL_PATH):
             setup = re.sub(r"(?m)^sudo -iu (\S+)", r"runuser -u \1 --", setup)
@@ -249,9 +254,21 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 return f"{finding}, in {location}"
         if own := [path for path, _ in files if path.stem == f"certmesh-{config.label}"]:
             return f"The file {own[0]} already exists"
+        if self.own_file and self._has_users_text(own_file := self._get_own_file(config.label)):
+            return f"The file {own_file} already exists"
         if virtual_hosts.can_add(sample, sites, placeholders):
             return ""
         return self._find_port_conflict(files, port)
+
+    def _get_own_file(self, label: str) -> Path:
+        return Path(self.config_file).parent / self.own_file.format(label=label)
+
+    def _has_users_text(self, path: Path) -> bool:
+        """Return whether a file, which the server may not have enabled, is more than a sample."""
+        try:
+            return not self._find_placeholders([server_config.read_one(path)])
+        except OSError:
+            return os.path.lexists(path)
 
     def _find_placeholders(self, files: Sequence[server_config.ConfigFile]) -> set[Path]:
         """Return the files that hold a sample of this preset, which the user has not edited."""
@@ -272,6 +289,15 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.default_port_only and port != parse_tls_probe_target(self.probe).port:
             return f"There is no sample for port {port}"
         return ""
+
+
+def _format_guard(path: Path) -> str:
+    """Return a shell line that skips the next command if the file has changed since now."""
+    try:
+        digest = hashlib.sha256(path.read_bytes()).hexdigest()
+    except OSError:
+        return f"sudo test -e {path} ||"
+    return f"sudo sha256sum {path} | grep -qv ^{digest[:16]} ||"
 
 
 def _inspect_unit(name: str) -> units.Unit:
