@@ -97,6 +97,8 @@ def test_guide_protects_an_application_behind_caddy_and_locks_out_a_lost_phone(s
             line = line.replace("sudo certmesh", " ".join(PRIMARY))
         if "doctor" in line:
             eventually(lambda: site.shell(visit) == "200", WAIT_S)
+        if "/etc/caddy/" in line:
+            line = f"{line}\n{line}"  # Caddy must load the result of pasting it twice
         done = site.host.run("bash", "-o", "pipefail", "-c", f"cd /srv; {line}")
         output = done.stdout
         assert done.returncode == 0 or "doctor" in line, (line, done.stdout, done.stderr)

@@ -149,7 +149,7 @@ def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
         assert step.machine == "birch"
         output = runner.run_step(step)
         if "--for nginx" in step.line:
-            runner.paste(step.machine, output[output.index("sudo tee") :])
+            runner.paste(step.machine, output[output.index("sudo test") :])
     visit = """
     curl -sSf -o "$1" http://birch.local:7647/root.pem
     curl -sSf --cacert "$1" https://birch.local/
@@ -170,7 +170,7 @@ def play_first_day(runner: DebianTutorialRunner, steps: list[DocumentedCommand])
                 approval = other_terminal.submit(runner.run_step, next(remaining))
                 output = runner.run_step(step)
                 approval.result()
-            runner.paste(step.machine, output[output.index("sudo tee") :])
+            runner.paste(step.machine, output[output.index("sudo test") :])
             continue
         output = runner.run_step(step)
         if "--for caddy" in step.line:
