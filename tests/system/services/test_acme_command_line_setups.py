@@ -236,6 +236,27 @@ def test_acme_sh_leaves_another_cas_certificate_for_the_same_name(
     check_renews_elsewhere(host, other_ca, "acme.sh --cron --force", home / chain, name)
 
 
+def test_dehydrated_leaves_another_cas_certificate_for_the_same_name(
+    host: AcmeClientHost, other_ca: RealNode
+) -> None:
+    install_dehydrated(host)
+    home, name = host.workdir / "etc/dehydrated", "myd.home.arpa"
+    own = invite_elsewhere(other_ca, name)
+    (home / "domains.txt").write_text(f"{name}\n")
+    (home / "config").write_text(
+        f"CA={own.url}\nCURL_OPTS='--cacert {own.root}'\nEAB_KID={own.kid}\n"
+        f"EAB_HMAC_KEY={own.key}\nKEYSIZE=2048\nBASEDIR={home}\nWELLKNOWN={home}\n"
+    )
+    command = f"dehydrated --config {home}/config --accept-terms --cron --force"
+    host.run_shell_script(command)
+    before = read_tree(home)
+    host.run_invite_commands("dehydrated", "myd", name)
+    assert before.items() <= read_tree(home).items()
+    chain = f"certs/{name}/fullchain.pem"
+    host.verify_chain(host.workdir / "var/lib/dehydrated/certmesh-pool-myd" / chain, name)
+    check_renews_elsewhere(host, other_ca, command, home / chain, name)
+
+
 def test_uacme_leaves_another_cas_certificate_for_the_same_name(
     host: AcmeClientHost, other_ca: RealNode
 ) -> None:

@@ -377,7 +377,7 @@ def install_nginx(host: AcmeClientHost, files: dict[str, str], *includes: str) -
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=own "
         f"-keyout - -out - >{directory}/own.pem"
     )
-    lines = [f"{kind}_temp_path {host.workdir}/tmp;" for kind in NGINX_TEMPORARY_FILES]
+    lines = [f"{kind}_temp_path {host.workdir}/{kind};" for kind in NGINX_TEMPORARY_FILES]
     lines += [f"include {pattern};" for pattern in ("conf.d/*.conf", *includes)]
     main = f"pid {host.workdir}/pid; events {{}}\nhttp {{\naccess_log off;\n"
     for name, text in (files | {"nginx.conf": main + "\n".join(lines) + "\n}\n"}).items():
