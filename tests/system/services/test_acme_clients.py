@@ -177,8 +177,8 @@ def test_apache_printed_config_serves_certificate_after_reload(
     modules = Path(program).parents[1] / "lib/apache2/modules"
     skip_if_shared_libraries_missing(modules / "mod_md.so")
     acme_client_host.run_invite_commands("apache", "apache", "apache.home.arpa", "www.home.arpa")
-    acme_client_host.run_invite_commands("apache", "apache", "more.home.arpa")
-    acme_client_host.run_invite_commands("apache", "apache", "more.home.arpa")
+    acme_client_host.run_invite_commands("apache", "apache", "docs.home.arpa")
+    acme_client_host.run_invite_commands("apache", "apache", "docs.home.arpa")
     acme_client_host.run_invite_commands("apache", "apache-b", "second.home.arpa")
     sites = workdir / "etc/apache2/sites-enabled"
     for site in sites.iterdir():
@@ -199,7 +199,7 @@ def test_apache_printed_config_serves_certificate_after_reload(
     with run_server_process(command, workdir / "log") as pid:
         eventually(lambda: len([*workdir.glob("md/staging/*/pubcert.pem")]) == 3, within_s=60)
         os.kill(pid, signal.SIGUSR1)
-        names = ("www.home.arpa", "more.home.arpa", "second.home.arpa")
+        names = ("www.home.arpa", "docs.home.arpa", "second.home.arpa")
         eventually(lambda: all(_serves_valid_certificate(acme_client_host, one) for one in names))
 
 
