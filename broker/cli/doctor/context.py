@@ -26,6 +26,7 @@ from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView
 
 REQUEST_TIMEOUT_MS = 4000
+STATUS_PATH = "/v1/status?limit=1"
 R = TypeVar("R", bound=msgspec.Struct)
 
 
@@ -37,6 +38,8 @@ class DoctorContext:
         self.now = wall_clock_s()
         self.settled_checks: set[str] = set()
         """The checks that were skipped or have reported a problem."""
+        self.disputed_sites: set[str] = set()
+        """The sites that pass now, although the broker still has a problem for them."""
         self._unreachable_error: MeshError | None = None
 
     def format_command(self, arguments: str) -> str:
@@ -129,5 +132,10 @@ class DoctorContext:
     def status(self) -> StatusView | None:
         """The broker's status report, or None if it does not respond."""
         with contextlib.suppress(MeshError):
-            return self.get("/v1/status?limit=1", StatusView)
+            return self.get(STATUS_PATH, StatusView)
         return None
+
+    def refresh_status(self) -> None:
+        """Read `status` again, unless the broker has stopped responding."""
+        with contextlib.suppress(MeshError):
+            self.status = self.get(STATUS_PATH, StatusView)

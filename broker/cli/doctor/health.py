@@ -25,6 +25,7 @@ CHECK_BY_CODE: dict[str, str] = {
     ProblemCode.STANDBY_NOT_READY: "standby",
 }
 """The problems that belong to another check."""
+SITE_CODES = frozenset({ProblemCode.CHECK_BYPASSED, ProblemCode.CHECK_UNVERIFIED})
 
 
 def list_problems(node: DoctorContext) -> tuple[HealthProblem, ...]:
@@ -41,6 +42,11 @@ def list_for_check(node: DoctorContext, check: str) -> list[HealthProblem]:
     return [problem for problem in list_problems(node) if _find_check(node, problem) == check]
 
 
+def list_faulty_sites(node: DoctorContext) -> set[str]:
+    """Return this host's sites that failed the node's own last test."""
+    return {one.subject for one in list_problems(node) if one.code in SITE_CODES and not one.node}
+
+
 def to_finding(name: str, problem: HealthProblem) -> Finding:
     state: State = "fail" if problem.severity == "error" else "warn"
     detail, hint = health.explain(problem), health.format_remedy(problem) or problem.remedy
@@ -53,6 +59,8 @@ def to_finding(name: str, problem: HealthProblem) -> Finding:
 def _find_check(node: DoctorContext, problem: HealthProblem) -> str | None:
     if problem.node or node.status is None:
         return None
+    if problem.code in SITE_CODES and problem.subject in node.disputed_sites:
+        return "revocation"
     host = node.status.node.host
     if problem.code == ProblemCode.MEMBER_RENEWAL_OVERDUE and problem.subject == host:
         return "certificate"

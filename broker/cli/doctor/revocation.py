@@ -1,22 +1,30 @@
 """Check that this host's services use the current CRL. Most load it only on reload."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 import msgspec
 from cryptography import x509
 
+from broker.cli.doctor import health
 from broker.cli.doctor.ca_outage_tolerance import read_crls
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.terminal.check_output import State
+from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.renewal import CRL_REISSUE_BITS
 
 NAME = "revocation"
 PROGRAM = "workers.renewal"
+RETEST_MS = 50_000
+"""The node tests a failing site again within 40 seconds, unless the port's budget defers that."""
+DISPUTED = (
+    "passes now, but failed the node's last test",
+    "`status` shows that until the next test; if it lasts, look in the proxy's log",
+)
 INCONCLUSIVE = (
     "enforces a CRL, but until the primary is upgraded, it cannot be tested for the newest"
 )
@@ -80,7 +88,23 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
         and node.status.has_older_primary
         and is_reissue_of_own_crl(report.crl_number, node.paths.trust / "crl.pem")
     )
-    yield from evaluate_crl_probes(report, node.settings.hook, is_inconclusive=is_inconclusive)
+    node.disputed_sites = _wait_for_retest(node, report)
+    yield from evaluate_crl_probes(
+        report, node.settings.hook, is_inconclusive=is_inconclusive, disputed=node.disputed_sites
+    )
+
+
+def _wait_for_retest(node: DoctorContext, report: CRLProbeReport) -> set[str]:
+    """Let the node catch up with a boot or a repair. Return the sites on which it still differs."""
+    passed = {site.target.removeprefix("tcp://") for site in report.sites if site.has == "newest"}
+
+    def has_caught_up() -> bool | None:
+        node.refresh_status()
+        return passed.isdisjoint(health.list_faulty_sites(node)) or None
+
+    if passed & health.list_faulty_sites(node):
+        poll_until_result_or_timeout(has_caught_up, RETEST_MS)
+    return passed & health.list_faulty_sites(node)
 
 
 def is_reissue_of_own_crl(number: int, crl_file: Path) -> bool:
@@ -101,7 +125,11 @@ def is_reissue_of_own_crl(number: int, crl_file: Path) -> bool:
 
 
 def evaluate_crl_probes(
-    report: CRLProbeReport, hooks: Iterable[HookSettings], *, is_inconclusive: bool = False
+    report: CRLProbeReport,
+    hooks: Iterable[HookSettings],
+    *,
+    is_inconclusive: bool = False,
+    disputed: Collection[str] = (),
 ) -> Iterator[Finding]:
     """Yield one finding per probed service and site.
 
@@ -122,6 +150,8 @@ def evaluate_crl_probes(
         if is_inconclusive and site.has == "old":
             state, message, hint = "skip", INCONCLUSIVE, ""
         name = site.target.removeprefix("tcp://")
+        if name in disputed:
+            state, (message, hint) = "warn", DISPUTED
         yield Finding(NAME, state, f"{name} {message}", hint.format(site=name))
 
 
