@@ -137,17 +137,24 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
         return self.name.removeprefix("/")
 
     @property
+    def is_one_off(self) -> bool:
+        """Whether `compose run` has created it."""
+        return (self.config.labels or {}).get("com.docker.compose.oneoff") == "True"
+
+    @property
+    def compose_project(self) -> str:
+        return (self.config.labels or {}).get("com.docker.compose.project", "")
+
+    @property
     def compose_service(self) -> str:
         """The Compose service that it runs, or "", also for a container of `compose run`."""
         labels = self.config.labels or {}
-        if labels.get("com.docker.compose.oneoff") == "True":
-            return ""
-        return labels.get("com.docker.compose.service", "")
+        return "" if self.is_one_off else labels.get("com.docker.compose.service", "")
 
     @property
     def replica_group(self) -> tuple[str, str] | None:
         """The Compose project and service, which its replicas have in common."""
-        project = (self.config.labels or {}).get("com.docker.compose.project", "")
+        project = self.compose_project
         return (project, self.compose_service) if project and self.compose_service else None
 
     @property
@@ -160,6 +167,14 @@ class Container(msgspec.Struct, frozen=True, rename="pascal"):
             for one in bindings or ()
             if port.removesuffix("/tcp").isdecimal() and one.host_port.isdecimal()
         ]
+
+    @property
+    def moving_ports(self) -> list[PublishedPort]:
+        """The published ports that the engine chooses anew at each start, as from a range."""
+        asked = self.host_config.port_bindings
+        fixed = {one.host_port for bindings in (asked or {}).values() for one in bindings or ()}
+        is_known = asked is not None
+        return [one for one in self.published_ports if is_known and str(one.port) not in fixed]
 
     @property
     def gateways(self) -> list[str]:
@@ -262,7 +277,7 @@ def _find(destination: Destination) -> Container | None:
 def observe(destination: Destination) -> DeployResult:
     """Return what a service's container does, or raise `ReloadError`."""
     if (container := _find(destination)) is None:
-        return DeployResult(activity="stopped")
+        return DeployResult(activity="stopped", is_missing=True)
     return DeployResult(activity=container.activity, pid=container.state.pid)
 
 

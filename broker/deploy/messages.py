@@ -81,6 +81,7 @@ class DeployRequest(
         watched: An earlier reload. A unit that crashed soon after it counts as broken.
         recover: Copy and reload nothing, and only start the broken units.
         observe: Change nothing, and only report the service's `Activity`.
+        seek_successor: With `observe`, list the other containers if the service's is missing.
     """
 
     label: str
@@ -93,6 +94,7 @@ class DeployRequest(
     watched: Reload | None = None
     recover: bool = False
     observe: bool = False
+    seek_successor: bool = False
 
 
 class DeployResult(msgspec.Struct, frozen=True):
@@ -105,6 +107,7 @@ class DeployResult(msgspec.Struct, frozen=True):
         activity: The answer to `observe`.
         is_missing: No container has that name, so one that was renamed may have the old files.
         pid: The main process of the observed container, or 0.
+        successor: The container that runs in place of the missing one, if one was sought.
     """
 
     step: DeploymentStep = ""
@@ -116,3 +119,4 @@ class DeployResult(msgspec.Struct, frozen=True):
     activity: Activity = "unknown"
     is_missing: bool = False
     pid: int = 0
+    successor: str = ""

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.deploy import commands, containers, files, units
+from broker.deploy import commands, container_lookup, containers, files, units
 from broker.deploy.messages import DeployRequest, DeployResult, Destination
 from broker.host.service_files import TRUST_FILES
 
@@ -37,11 +37,14 @@ def run(destination: Destination, request: DeployRequest, password_backup: Path)
 
 def _observe(destination: Destination, request: DeployRequest) -> DeployResult:
     try:
-        if destination.container:
-            return containers.observe(destination)
-        return DeployResult(activity=units.observe(destination, request))
+        if not destination.container:
+            return DeployResult(activity=units.observe(destination, request))
+        result = containers.observe(destination)
     except units.ReloadError:
         return DeployResult(activity="unknown")
+    if result.is_missing and request.seek_successor:
+        return replace(result, successor=container_lookup.find_successor(destination))
+    return result
 
 
 def _reload(destination: Destination, request: DeployRequest) -> DeployResult:

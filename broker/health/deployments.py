@@ -364,7 +364,9 @@ def _describe_service(
     )
     problem = _describe_service_problem(report, now)
     summary = ""
-    if state == "waiting" and deployments.is_service_down(report):
+    if report.successor and not is_expired:
+        problem = f"now runs in the container {report.successor}, which renewals do not reload"
+    elif state == "waiting" and deployments.is_service_down(report):
         summary = f"service {report.label} on {host} is stopped or does not answer"
     elif problem and _quotes_error(report):
         plain = _describe_service_problem(report, now, with_detail=False)
@@ -410,6 +412,8 @@ def _suggest_service_remedy(
     edit = (
         f"certmesh cert edit {label}" if can_edit else f"certmesh cert add {label} ALL_ITS_OPTIONS"
     )
+    if report.successor:
+        return Action(f"{edit} --container {shlex.quote(report.successor)}", host)
     if state == "expired":
         return Action(renewal, host)
     if is_new and report.step == "probe":

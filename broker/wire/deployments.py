@@ -14,6 +14,8 @@ DEPLOYMENTS_MAX = 64
 STORED_MAX = 4
 """Limit on the service certificates in one report. Those that need attention come first."""
 
+SUCCESSOR_LENGTH_MAX = 253
+
 DeploymentStep = Literal["", "issue", "copy", "reload", "probe"]
 """The step at which a deployment failed, or empty.
 
@@ -49,6 +51,7 @@ class DeploymentReport(Body, frozen=True):
     `changed_at` is when an operator last changed the service, or 0 if that is not known.
     `is_unverified` means that its ports show no fault, but a wildcard could not be confirmed.
     `approval_hint` is the CA's advice on how to approve the request, if nothing else is missing.
+    `successor` is the container that runs in place of the service's, as in a renamed project.
     """
 
     label: ids.Host
@@ -68,6 +71,7 @@ class DeploymentReport(Body, frozen=True):
     changed_at: ids.Count = 0
     is_unverified: bool = False
     approval_hint: ids.Text = ""
+    successor: Annotated[str, Meta(max_length=SUCCESSOR_LENGTH_MAX)] = ""
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]

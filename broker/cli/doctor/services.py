@@ -13,9 +13,10 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
 from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
-from broker.cli.service import container_lookup, unit_warnings
+from broker.cli.service import unit_warnings
 from broker.cli.terminal.check_output import State
 from broker.clock import wall_clock_s
+from broker.deploy import container_lookup
 from broker.deploy.service import ServiceCertificateConfig, list_configs
 from broker.display.formatting import short_serial
 from broker.display.health import is_listed_as_request
@@ -129,16 +130,23 @@ def check_containers(node: DoctorContext) -> Iterator[Finding]:
 
 
 def _check_renamed_containers(node: DoctorContext) -> Iterator[Finding]:
-    """A renamed container goes on serving, so nothing else notices before the next renewal."""
+    """Look now, because the node may be stopped, or may not have looked yet."""
     for config in _read_configs(node):
         if not config.container:
             continue
         with run_as_root_if_started_as_root() as is_root:
             name = container_lookup.find_successor(config.destination) if is_root else ""
-        if name:
+        edit = f"cert edit {config.label} --container {name}"
+        if name and not _is_reported(node, f"certmesh {edit}"):
             detail = f"{config.container} is gone, and nothing reloads {name}, which has its files"
-            edit = node.format_command(f"cert edit {config.label} --container {name}")
-            yield Finding("containers", "warn", detail, f"sudo {edit}")
+            yield Finding("containers", "warn", detail, f"sudo {node.format_command(edit)}")
+
+
+def _is_reported(node: DoctorContext, command: str) -> bool:
+    """Return whether the check of the deployments has already advised this command."""
+    if (view := node.status) is None:
+        return False
+    return any((one.host, one.command) == (view.node.host, command) for one in view.deployments)
 
 
 def _check_container_signals(node: DoctorContext) -> Iterator[Finding]:

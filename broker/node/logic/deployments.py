@@ -64,6 +64,7 @@ def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentRep
                 probes=tuple(truncate(probe, limit) for probe in report.probes[: limit // 32]),
                 setup=None,
                 approval_hint="",
+                successor=report.successor if len(report.successor) <= limit else "",
                 stored=report.stored[: limit // 32],
             )
             for report in reports

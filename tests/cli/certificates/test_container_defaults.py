@@ -8,8 +8,7 @@ import click
 import pytest
 
 from broker.cli.commands.certificates.services import container, container_owner, container_program
-from broker.cli.service import container_lookup
-from broker.deploy import containers, programs
+from broker.deploy import container_lookup, containers, programs
 from broker.deploy.containers import Binding, Config, Container, HostConfig, Mount, State
 from broker.deploy.messages import Destination
 from broker.errors import ConflictError, NotFoundError
@@ -146,3 +145,26 @@ def test_probe_goes_to_the_published_address(addresses, given, probed):
 def test_reload_is_suggested_only_where_it_reaches_the_server(spawn, pid, line, command):
     spawn(pid, 1, line, 0)
     assert shlex.join(container_program.suggest_reload(container_program.find(pid, ()))) == command
+
+
+@pytest.mark.parametrize("asked", ["8440-8449", ""])
+def test_restart_is_refused_if_it_may_move_the_probed_port(asked):
+    def publish(host_port):
+        return make(
+            network_settings=containers.Network({"443/tcp": [Binding("", "8441")]}),
+            host_config=HostConfig(port_bindings={"443/tcp": [Binding("", host_port)]}),
+        )
+
+    with pytest.raises(ConflictError) as refusal:
+        container._require_fixed_ports(publish(asked), ["tcp://127.0.0.1:8441"])
+    assert "8441:443" in refusal.value.hint
+    container._require_fixed_ports(publish(asked), [])
+    container._require_fixed_ports(publish("8441"), ["tcp://127.0.0.1:8441"])
+
+
+@pytest.mark.usefixtures("existing")
+def test_stopped_docker_points_to_the_recipe_for_rootless_engines(monkeypatch):
+    monkeypatch.setattr(containers, "is_engine_stopped", lambda _: True)
+    with pytest.raises(NotFoundError) as refusal:
+        find("db")
+    assert "rootless Docker" in refusal.value.hint

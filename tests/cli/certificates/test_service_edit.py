@@ -22,12 +22,12 @@ from broker.cli.commands.certificates.services import (
 )
 from broker.cli.commands.certificates.services.certs import ServiceFiles
 from broker.cli.service import (
-    container_lookup,
     hook_problems,
     polkit,
     root_helper,
     service_conversion,
 )
+from broker.deploy import container_lookup
 from broker.deploy.containers import Container, State
 from broker.deploy.messages import Destination
 from broker.deploy.sites import SITES_FILE, Site

@@ -125,8 +125,8 @@ def test_project_is_changed_while_it_is_down_and_then_renamed(site):
     assert "wiki" not in site.shell("docker ps --all")
 
     compose(site, project, "-p docs up -d")
-    wait_until_served(site, project, "docs.home.arpa")
     findings = site.ask("certmesh", "doctor")["findings"]
-    (hint,) = (one["hint"] for one in findings if one["check"] == "containers")
-    certmesh(site, hint.partition("certmesh ")[2])
+    (hint,) = (one["hint"] for one in findings if "docs_wiki_1" in one["detail"])
+    certmesh(site, re.search(r"cert edit wiki --container \w+", hint)[0])
+    wait_until_served(site, project, "docs.home.arpa")
     certmesh(site, "cert renew wiki")

@@ -4,8 +4,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.service import container_lookup
-from broker.deploy import containers, programs, units
+from broker.deploy import container_lookup, containers, programs, units
 from broker.deploy.containers import Config, Container, HostConfig, Mount, State
 from broker.deploy.messages import DeployRequest, Destination
 

@@ -84,6 +84,7 @@ class ServiceHooks(HookSet):
         self._delivered_file = directory / TRUST_RECORD_FILE
         self._loaded = LoadRecordFile(directory)
         self._reloader = Reloader(config, directory, waiter)
+        self.container = self._reloader.container
         self._edits_copies = self._loaded.read().edits_copies
         self._copied_ahead: list[str] = []
         self.on_reload: Callable[[], None] = lambda: None
@@ -146,9 +147,6 @@ class ServiceHooks(HookSet):
 
     def recover_crashed_units(self) -> str:
         return self._reloader.recover_crashed_units()
-
-    def describe_if_missing(self) -> str:
-        return self._reloader.describe_if_missing()
 
     def stamp_copies(self) -> str:
         """Return a text that changes whenever the service's files should be compared again.

@@ -21,6 +21,7 @@ class LoadRecord(msgspec.Struct, frozen=True):
     `keeps_trust_files` means that its last run left the CA and CRL files as they were.
     `crashes` counts the consecutive reloads and starts that a unit has not survived.
     `crl_digest` identifies the CRL of the last reload.
+    `pid` is the main process of the container when it was last seen, during the boot `boot_id`.
     """
 
     trust: trust_changes.TrustSummary | None = None
@@ -33,6 +34,9 @@ class LoadRecord(msgspec.Struct, frozen=True):
     keeps_trust_files: bool = False
     crl_digest: str = ""
     is_missing: bool = False
+    pid: int = 0
+    boot_id: str = ""
+    successor: str = ""
 
 
 class LoadRecordFile:

@@ -5,7 +5,6 @@ before a reload, because only those may be started afterward.
 """
 
 import contextlib
-import os
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -16,7 +15,7 @@ from broker.deploy.files import KEYSTORE_PASSWORD
 from broker.deploy.messages import CRASH_WINDOW_MS, Activity, DeployRequest, DeployResult, Reload
 from broker.deploy.service import ServiceCertificateConfig
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.services import helper_client
+from workers.renewal.services import container_watch, helper_client
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile
 
 RECOVERY_DELAYS_MS = (CRASH_WINDOW_MS, CRASH_WINDOW_MS, 2 * CRASH_WINDOW_MS)
@@ -34,6 +33,7 @@ class Reloader:
         self._password_backup = directory / KEYSTORE_PASSWORD
         self._loaded = LoadRecordFile(directory)
         self._next_look_ms = self._pid = 0
+        self.container = container_watch.ContainerWatch(config, self._loaded, self._send)
 
     def copy(self, files: dict[str, bytes], *, keep_foreign_ca: bool = False) -> DeployResult:
         return self._send(DeployRequest(self._config.label, files, keep_foreign_ca=keep_foreign_ca))
@@ -57,6 +57,9 @@ class Reloader:
             reloaded=result.reloaded,
             broken=result.broken,
             is_missing=result.is_missing,
+            # The process outlives `docker rename`, and `cert add` may name another container.
+            pid=0 if result.is_missing or request.is_adding else record.pid,
+            successor=record.successor if result.is_missing and not request.is_adding else "",
             watched=Reload(result.reloaded, monotonic_ms()) if is_watched else None,
             crashes=record.crashes if is_watched and not is_deployment else 0,
         )
@@ -70,28 +73,7 @@ class Reloader:
         return result.activity
 
     def is_process_alive(self) -> bool:
-        """Ask the kernel directly, because the node's sandbox hides other processes in /proc."""
-        try:
-            os.getpgid(self._pid)
-        except OSError:
-            return False
-        return bool(self._pid)
-
-    def describe_if_missing(self) -> str:
-        """Return a problem from a reload that found no container until one runs under its name.
-
-        For a service with probes, they show whether the reload was needed.
-        """
-        config = self._config
-        if config.probes or not config.container or not self._loaded.read().is_missing:
-            return ""
-        if self.observe() == "running":
-            self._loaded.update(is_missing=False)
-            return ""
-        return (
-            f"found no container {config.container} to reload; if it was renamed, run: "
-            f"sudo certmesh cert edit {config.label} --container NAME"
-        )
+        return container_watch.is_process_alive(self._pid)
 
     def prepare_rollback(self) -> None:
         """Let the next reload start what has crashed since the last one, however much later."""

@@ -99,7 +99,7 @@ class ServiceRenewer:
         deploys = is_requested and (config.renew or not config.names_only)
         self._pending = kind if deploys else _Request.NONE
         self._issuance = Issuance(node, config, self._deployer, self._status)
-        self._revoked_serial = self._missing_container = ""
+        self._revoked_serial = ""
         self._misses_revocations = False
         self._approval_polls = 0
         self._copies_stamp = self._status.copies_stamp
@@ -168,11 +168,12 @@ class ServiceRenewer:
         if now_ms >= self._trust.due_ms:
             self._deliver_trust_files()
         record = self._deployer.describe_state()
+        is_served = record is not None and record.state == "served"
         with contextlib.suppress(errors.MeshError, OSError):  # the other tasks report these
-            self._missing_container = self._hooks.describe_if_missing()
+            if record is not None:
+                self._hooks.container.advance(is_served=is_served)
             if not self._trust.error and self._sites.advance(
-                self._deployer.store,
-                is_served=record is not None and record.state == "served",
+                self._deployer.store, is_served=is_served
             ):
                 self._trust.due_ms = 0
         return self._write_status(record)
@@ -423,7 +424,8 @@ class ServiceRenewer:
             yield reports.Fault("failed", self._check.step, self._check.error)
         if record is not None:
             yield from self._iter_crl_test_faults()
-        if outage := self._missing_container or self._sites.silence:
+        container = self._hooks.container
+        if not container.successor and (outage := container.problem or self._sites.silence):
             yield reports.Fault("waiting", "reload", outage, is_down=True)
         if awaits_more and not self._renewal.error:
             yield reports.Fault(
@@ -439,7 +441,14 @@ class ServiceRenewer:
             yield reports.Fault("failed", self._trust.step, OLD_CRL)
 
     def _iter_deployment_faults(self, record: Health) -> Iterator[reports.Fault]:
-        if record.detail and not record.is_working:
+        container = self._hooks.container
+        if container.successor:  # the cause of whatever the probes see
+            is_outdated = record.state in {"stale", "failed"}
+            state: DeploymentState = record.state if is_outdated else "waiting"
+            yield reports.Fault(
+                state, "reload", container.problem, not is_outdated, successor=container.successor
+            )
+        elif record.detail and not record.is_working:
             is_down = record.state == "installed"
             step = record.step or "reload"
             is_paused = machine.has_given_up(self._state)

@@ -12,6 +12,7 @@ from broker.runtime.log_events import EventName
 from broker.runtime.logs import log
 from broker.wire.deployments import (
     STORED_MAX,
+    SUCCESSOR_LENGTH_MAX,
     DeploymentReport,
     DeploymentState,
     DeploymentStep,
@@ -37,6 +38,7 @@ class Fault(msgspec.Struct, frozen=True):
     is_down: bool = False
     fails_crl_test: bool = False
     approval_hint: str = ""
+    successor: str = ""
 
 
 def build(
@@ -78,6 +80,7 @@ def build(
         is_down=first.is_down,
         fails_crl_test=first.fails_crl_test,
         approval_hint=first.approval_hint if len(faults) == 1 else "",
+        successor=first.successor[:SUCCESSOR_LENGTH_MAX],
     )
 
 

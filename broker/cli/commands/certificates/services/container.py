@@ -14,9 +14,9 @@ from broker.cli.commands.certificates.services import certs, container_owner, co
 from broker.cli.commands.certificates.services.presets import Instructions
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.cli.service import container_lookup, root_helper
-from broker.deploy import containers, units
-from broker.deploy.containers import Container
+from broker.cli.service import root_helper
+from broker.deploy import container_lookup, containers, units
+from broker.deploy.containers import Container, PublishedPort
 from broker.deploy.messages import Destination
 from broker.deploy.service import ServiceCertificateConfig
 from broker.display.duration import Duration
@@ -43,14 +43,16 @@ def fill_in(ctx: CLIContext, options: dict[str, Any], preset: str | None) -> Con
         if not is_root:
             raise ForbiddenError(
                 f"only root can let this host reload the container {name}",
-                hint="repeat the command with sudo on the container's host; for rootless Podman, "
-                "follow its recipe in the manual",
+                hint="repeat the command with sudo on the container's host; for rootless Docker "
+                "or Podman, follow the manual's recipe for rootless Podman",
             )
         recorded = _read_description(ctx, options["label"])
         engine, container = container_lookup.find(engines, name, recorded)
         if not command:
             _require_restartable(engine, container)
         probes = tuple(dict.fromkeys(_locate_probe(container, url) for url in options["probes"]))
+        if not command:
+            _require_fixed_ports(container, probes)
         if options["owner"]:
             owner = container_owner.resolve(engine, container, options["owner"])
         else:
@@ -137,6 +139,22 @@ def _require_restartable(engine: str, container: Container) -> None:
         ) from None
 
 
+def _require_fixed_ports(container: Container, probes: Sequence[str]) -> None:
+    """Refuse a restart after which the probe, like the clients, would find nothing at its port."""
+    if moving := _find_moving_port(container, probes):
+        raise ConflictError(
+            f"a restart may move the port {moving.port} of {container.plain_name}, because its "
+            "engine chooses that port",
+            hint=f"publish it as {moving.port}:{moving.inner_port} and recreate the container, or "
+            "add a COMMAND that reloads it",
+        )
+
+
+def _find_moving_port(container: Container, probes: Sequence[str]) -> PublishedPort | None:
+    ports = {parse_tls_probe_target(url).port for url in probes}
+    return next((one for one in container.moving_ports if one.port in ports), None)
+
+
 def build_instructions(config: ServiceCertificateConfig, container: Container) -> Instructions:
     """Return the Compose lines that the container lacks. They are empty if its mounts are right."""
     if not container.id:
@@ -176,6 +194,11 @@ def print_notes(ctx: CLIContext, config: ServiceCertificateConfig, container: Co
             notes.append(container_owner.describe_doubt(ctx, config, program))
         if inside not in {"", config.place}:
             notes.append(f"in {name}, the files are in {inside}")
+        if moving := _find_moving_port(container, config.probes):
+            notes.append(
+                f"the port {moving.port} may move when {name} restarts, and the probe would then "
+                f"fail; publish it as {moving.port}:{moving.inner_port}"
+            )
         notes.append(_describe_unprobed_ports(config, container))
     for note in filter(None, notes):
         ctx.screen.print_note(note)

@@ -11,8 +11,7 @@ from typing import NamedTuple
 from broker.cli.commands.certificates.services.proxy_service import PLAIN_PATH, Choice
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
-from broker.cli.service import container_lookup
-from broker.deploy import containers
+from broker.deploy import container_lookup, containers
 from broker.deploy.containers import Container
 from broker.deploy.units import ReloadError
 from broker.settings.advertised_addresses import join_host_port

@@ -37,7 +37,7 @@ def find(engines: Sequence[str], name: str, recorded: Destination) -> tuple[str,
     raise NotFoundError(
         f"cannot find the container or Compose service {name}: {reason}",
         hint=f"start it first, or give the name that sudo {engines[0]} ps --all shows; for "
-        "rootless Podman, follow its recipe in the manual",
+        "rootless Docker or Podman, follow the manual's recipe for rootless Podman",
     )
 
 
@@ -61,17 +61,31 @@ def find_successor(destination: Destination) -> str:
     existing = {one.plain_name: one for _, one in list_all(containers.ENGINES)}
     if destination.container in existing:
         return ""
-    for name, one in existing.items():
-        sources = {mount.source for mount in one.mounts or ()}
-        if one.state.status == "running" and destination.directory in sources:
-            return name
-    return ""
+    names = (name for name, one in existing.items() if _may_replace(one, destination))
+    return min(names, key=lambda name: (len(name), name), default="")
+
+
+def _may_replace(other: Container, recorded: Destination) -> bool:
+    """An unrelated project may read the same files, and goes on running after `compose down`."""
+    sources = {mount.source for mount in other.mounts or ()}
+    if other.state.status != "running" or recorded.directory not in sources or other.is_one_off:
+        return False
+    if not _is_compose_name(recorded.container):
+        return True
+    project, service = re.escape(other.compose_project), re.escape(other.compose_service)
+    is_same_project = _is_compose_name(recorded.container, project=project)
+    return is_same_project or _is_compose_name(recorded.container, service=service)
 
 
 def _is_recorded(engines: Sequence[str], name: str, recorded: Destination) -> bool:
+    is_named = name == recorded.container
+    is_service = _is_compose_name(recorded.container, service=re.escape(name))
+    return Path(recorded.engine).name in engines and (is_named or is_service)
+
+
+def _is_compose_name(name: str, project: str = ".+", service: str = ".+") -> bool:
     """Compose names a container PROJECT-SERVICE-NUMBER, or the same with underscores."""
-    pattern = rf"{re.escape(name)}|.+[-_]{re.escape(name)}[-_][0-9]+"
-    return Path(recorded.engine).name in engines and bool(re.fullmatch(pattern, recorded.container))
+    return bool(re.fullmatch(rf"{project}[-_]{service}[-_][0-9]+", name))
 
 
 def _find_by_name(
@@ -82,7 +96,7 @@ def _find_by_name(
     for engine in filter(None, map(programs.find, engines)):
         try:
             if containers.is_engine_stopped(engine):
-                reasons.append("Docker is not running")
+                reasons.append("root's Docker is not running")
             else:
                 found.append((engine, containers.inspect(engine, name)))
         except units.ReloadError as error:
