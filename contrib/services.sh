@@ -59,6 +59,13 @@ fetch_traefik() {
     mv conda/bin/traefik "$place/usr/bin/"
 }
 
+# Debian 12 has only Compose 1.
+fetch_compose() {
+    command -v micromamba >/dev/null || missing "Docker Compose comes from conda-forge. Install micromamba."
+    MAMBA_ROOT_PREFIX=$PWD/mamba micromamba create -qy -p "$PWD/conda" -c conda-forge docker-compose=5.5.1
+    mv conda/bin/docker-compose "$place/usr/bin/"
+}
+
 fetch_oidc() {
     command -v npm >/dev/null || missing "oidc-provider needs Node.js. Run: sudo apt install npm"
     mkdir -p "$place/oidc"
@@ -101,7 +108,7 @@ exec 9>"$place/lock"
 flock 9
 status=0
 set +e
-for part in debian python traefik oidc step openssh "debs-$(dpkg-query --show | digest)"; do
+for part in debian python traefik compose oidc step openssh "debs-$(dpkg-query --show | digest)"; do
     test ! -e "$place/done/$part" || continue
     name=${part%-*}
     echo "downloading test programs (once): $name ..." >&2

@@ -88,10 +88,12 @@ class Site:
         assert done.returncode == Exit.ATTENTION, (done.stdout, done.stderr)
         self.shell(done.stdout[done.stdout.index("\nsudo ") :])
 
-    def fetch_serial(self, label: str, port: int, starttls: str = "") -> str:
+    def fetch_serial(
+        self, label: str, port: int, starttls: str = "", address: str = "127.0.0.1"
+    ) -> str:
         """Return the serial that OpenSSL gets and verifies for the service's name, or ""."""
         name = f"{label}.home.arpa"
-        connect = f"openssl s_client -connect 127.0.0.1:{port} -servername {name}"
+        connect = f"openssl s_client -connect {address}:{port} -servername {name}"
         connect += f" -CAfile {ROOT_PEM} -verify_hostname {name} -verify_return_error"
         connect += f" -starttls {starttls}" if starttls else ""
         script = f"timeout 20 {connect} </dev/null | openssl x509 -noout -serial"

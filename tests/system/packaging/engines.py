@@ -2,6 +2,9 @@
 
 import json
 
+import pytest
+
+from tests.support.services.third_party_programs import DOWNLOAD_DIR
 from tests.system.packaging import debian_host
 from tests.system.packaging.deployment_site import Site
 
@@ -55,9 +58,10 @@ http {{
 }}
 """
 PACKAGES = {"docker": ("docker.io",), "podman": ("podman", "crun")}
+PODMAN_LIMITS = "--cgroups disabled --ulimit nofile=1024:1024 --ulimit nproc=1024:1024"
 OPTIONS = {
     "docker": "--restart unless-stopped -p {port}:{port}",
-    "podman": "--net host --cgroups disabled --ulimit nofile=1024:1024 --ulimit nproc=1024:1024",
+    "podman": f"--net host {PODMAN_LIMITS}",
 }
 
 
@@ -73,10 +77,19 @@ def install(site: Site, *engines: str) -> None:
         site.shell(f"tar -cC /srv/image . | {engine} import -c 'ENV PATH=/bin:/usr/sbin' - web")
 
 
+def install_compose_plugin(site: Site) -> None:
+    """Provide `docker compose`. Debian 12's own `docker-compose` is version 1."""
+    program = DOWNLOAD_DIR / "usr/bin/docker-compose"
+    if not program.exists():
+        pytest.skip("Docker Compose is not downloaded (try make services)")
+    plugin = "/usr/local/lib/docker/cli-plugins/docker-compose"
+    site.host.check_output("install", "-D", "/dev/stdin", plugin, given=program.read_bytes())
+
+
 def create(site: Site, engine: str, label: str, port: int, options: str = "") -> None:
     """Create or recreate a container, which runs nginx if it starts with its certificate."""
     site.shell(f"{engine} rm -f {label} || true")
-    _configure(site, label, port)
+    configure(site, label, port)
     site.shell(
         f"cd /; systemd-run --scope {engine} run -d --pull never --name {label} --stop-timeout 1 "
         f"{OPTIONS[engine].format(port=port)} -v /srv/{label}:/etc/nginx {options} "
@@ -102,12 +115,13 @@ def write_compose_file(site: Site, label: str, port: int) -> str:
         "ports": [f"{port}:{port}"],
         "volumes": [f"/srv/{label}:/etc/nginx", f"{files}:{files}:ro"],
     }
-    _configure(site, label, port)
+    configure(site, label, port)
     site.write(f"/srv/{label}/compose.yaml", json.dumps({"services": {label: service}}))
     return f"/usr/bin/docker-compose -f /srv/{label}/compose.yaml"
 
 
-def _configure(site: Site, label: str, port: int) -> None:
+def configure(site: Site, label: str, port: int) -> None:
+    """Write the files that a container expects in /etc/nginx to /srv/LABEL."""
     site.shell(f"mkdir -p /srv/{label}")
     site.write(f"/srv/{label}/nginx.conf", NGINX.format(label=label, port=port))
     site.write(f"/srv/{label}/start", START.format(label=label))

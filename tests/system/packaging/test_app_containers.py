@@ -143,6 +143,25 @@ def test_restart_leaves_a_sidecar_and_a_managed_container_working(site):
     site.shell("systemctl disable --now vpn")
 
 
+def test_podman_restart_leaves_a_sidecar_on_the_shared_network(site):
+    deploy(site, "podman", "pod")  # creates the files, without which nginx does not start
+    run = f"systemd-run --scope podman run -d --stop-timeout 0 {engines.PODMAN_LIMITS}"
+    mounts = "-v /srv/pod:/etc/nginx -v /etc/ssl/certmesh/pod:/etc/ssl/certmesh/pod:ro"
+    site.shell(f"""
+    podman rm -f pod
+    {run} --name pod --network none {mounts} web sh /etc/nginx/start
+    {run} --name side --network container:pod web httpd -f -p 8081 -h /etc
+    """)
+    reach_side = ("podman", "exec", "pod", "wget", "-qO-", "http://127.0.0.1:8081/group")
+    eventually(lambda: site.host.run(*reach_side).returncode == 0)
+    site.add("pod", "--container pod --probe none")
+    started = engines.inspect(site, "podman", "pod", "StartedAt")
+    site.renew("pod")
+    assert engines.inspect(site, "podman", "pod", "StartedAt") != started
+    eventually(lambda: site.host.run(*reach_side).returncode == 0)
+    site.shell("podman rm -f side")
+
+
 def test_files_in_use_stay_and_a_deleted_directory_is_reported(site):
     deploy(site, "docker", "again", RELOAD)
     site.add("again", "--run-as root -- true")
