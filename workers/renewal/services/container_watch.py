@@ -5,6 +5,7 @@ Asking the engine starts the root helper and transient units. It is therefore no
 container's process exists, and less and less often while the container is merely stopped.
 """
 
+import math
 import os
 from collections.abc import Callable
 
@@ -30,7 +31,8 @@ class ContainerWatch:
         self._config, self._loaded, self._send = config, loaded, send
         self._record = LoadRecord()
         self._circumstances: tuple[bool, bool] | None = None
-        self._next_look_ms = self._looks = 0
+        self._next_look_ms: float = 0
+        self._looks = 0
 
     @property
     def successor(self) -> str:
@@ -59,18 +61,21 @@ class ContainerWatch:
         self._circumstances = is_served, record.is_missing
         if is_alive or boottime_ms() < self._next_look_ms:
             return
-        self._look()
+        result = self._look()
+        if result.activity == "running" and not result.pid:  # there is no process to watch
+            self._next_look_ms = math.inf
+            return
         self._looks = 0 if self.problem else self._looks
         pause_ms = compute_backoff_ms(self._looks, PAUSE_MS_MIN, PAUSE_MS_MAX)
         self._next_look_ms = boottime_ms() + pause_ms
         self._looks += 1
 
-    def _look(self) -> None:
+    def _look(self) -> DeployResult:
         result = self._send(
             DeployRequest(self._config.label, {}, observe=True, seek_successor=True)
         )
         if result.activity == "unknown":
-            return
+            return result
         self._loaded.update(
             pid=result.pid,
             boot_id=boot_id(),
@@ -78,6 +83,7 @@ class ContainerWatch:
             is_missing=self._record.is_missing and result.activity != "running",
         )
         self._record = self._loaded.read()
+        return result
 
 
 def is_process_alive(pid: int) -> bool:
