@@ -62,7 +62,8 @@ def _set_up(site: Site) -> None:
         files = f"/etc/ssl/certmesh/{label}"
         engines.create(site, "docker", label, port, f"-v {files}:{files}:ro")
         add = f"cert add {label} --name {label}.home.arpa --container {label} --probe {port}"
-        site.shell(f"CERTMESH_OPERATOR=ann certmesh {add} </dev/null")
+        # The node inspects a restarted container every five seconds until this wait is over.
+        site.shell(f"CERTMESH_OPERATOR=ann certmesh {add} --probe-wait 20s </dev/null")
     _settle(site, f"for _ in $(seq {FEW - SERVICES}); do {RUN} small sleep 1d; done")
 
 
