@@ -143,6 +143,9 @@ class ACMEQueries(Store):
         row = self._fetch_one(f"{_SELECT_ACCOUNT} WHERE key = ? ORDER BY sequence LIMIT 1", (key,))
         return None if row is None else _to_account_row(row)
 
+    def has_acme_accounts(self) -> bool:
+        return self._fetch_one("SELECT 1 FROM acme_accounts LIMIT 1", ()) is not None
+
     def list_acme_accounts_of_guest(self, guest_id: str, limit: int) -> list[ACMEAccountRow]:
         """Return a guest's accounts, newest first."""
         return [

@@ -105,11 +105,18 @@ def list_restore_steps(
         added = [name for name in allowed if is_ip_address(name) and name not in member.sans]
         options = (*_repeat("--add", added), *_repeat("--remove", gone), "--yes")
         steps.append(_on_key_holder("host", "names", member.host, *options, note="also update DNS"))
-    steps += _iter_setup_steps(host)
+        steps += _iter_acme_steps(host.ledger)
     if has_machine_slots:
         note = "add the unlock methods that were tied to the old machine"
         steps.append(_on_key_holder("ca", "slot", "add", "--help", note=note))
-    return _cut_to_fit(steps)
+    return _cut_to_fit((*steps, *_iter_setup_steps(host)))
+
+
+def _iter_acme_steps(ledger: Ledger) -> Iterator[ReplacementStep]:
+    """ACME clients do not follow a key holder to another address by themselves."""
+    if ledger.has_acme_accounts():
+        note = "put these records in DNS, or repeat each ACME client's setup from `device invite`"
+        yield _on_key_holder("acme", "show", note=note)
 
 
 def _cut_to_fit(steps: Iterable[ReplacementStep]) -> tuple[ReplacementStep, ...]:
@@ -137,12 +144,12 @@ def _iter_rejoin_steps(host: LostHost) -> Iterator[ReplacementStep]:
             words.append("--share")
             note += "; --share lets its services keep the host's own name"
         yield _on_key_holder(*words, note=note)
+        yield from _iter_acme_steps(ledger)
 
 
 def _iter_setup_steps(host: LostHost) -> Iterator[ReplacementStep]:
-    """SSH comes first, so that others can log in. The check needs the sites that it tests."""
+    """The check needs the sites that it tests. SSH is last, because it may ask a question."""
     services = list(iter_services(host))
-    yield from _iter_ssh_steps(host)
     yield from (steps.grant for steps in services)
     yield from _iter_early_copies(host, [steps.service for steps in services])
     yield from (steps.deploy for steps in services)
@@ -153,6 +160,7 @@ def _iter_setup_steps(host: LostHost) -> Iterator[ReplacementStep]:
     if host.ledger.list_worker_grants_for_member(host.member.member_id):
         note = "and set pool.remote_renewal on the new host"
         yield _on_key_holder("worker", "enroll", host.member.host, note=note)
+    yield from _iter_ssh_steps(host)
 
 
 def _iter_early_copies(host: LostHost, services: Sequence[str]) -> Iterator[ReplacementStep]:

@@ -39,6 +39,12 @@ def test_names_and_grant_change_the_names_of_an_invited_guest(certmesh: Certmesh
     assert (guest["names"], guest["below"]) == (["b.home.arpa", "c.home.arpa"], ["apps.home.arpa"])
 
 
+@pytest.mark.usefixtures("real_broker")
+def test_invite_advises_probing_the_name_that_it_adds(certmesh: Certmesh) -> None:
+    for name in ("a.home.arpa", "b.home.arpa"):
+        assert f"tcp://{name}:443" in certmesh("device", "invite", "proxy", "--name", name).err
+
+
 @pytest.mark.usefixtures("real_mesh")
 def test_grant_gives_a_service_to_a_member(certmesh: Certmesh) -> None:
     certmesh("guest", "grant", "wiki", "--to", "nas", "--name", "wiki.home.arpa")

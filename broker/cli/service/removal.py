@@ -18,13 +18,29 @@ from broker.deploy.service import list_configs
 from broker.errors import MeshError
 from broker.host import openssh
 from broker.host.service_files import SERVICES_DIR
-from broker.runtime.paths import resolve_node_paths
+from broker.runtime.paths import Paths, resolve_node_paths
+from broker.settings.sections import Settings
+from broker.text import abbreviate_list
 
 NOTES = Path("/var/lib/certmesh.removed")
 TIMER = Path("/etc/systemd/system/certmesh.timer")
-CHECK_WARNING = (
-    "certmesh: a proxy that asks this host's check refuses every request after this removal"
-)
+
+
+def list_consequences(settings: Settings, paths: Paths) -> list[str]:
+    """Say what the removal breaks. The package manager does not tell whether a purge follows."""
+    if not paths.membership.exists():
+        return []
+    found = []
+    if any(paths.authority.glob("*.sealed")):
+        found.append(
+            "this host has the CA key: it issues nothing after this removal, and a purge deletes "
+            f"the key and the backups in {paths.data}"
+        )
+    if labels := [config.label for config in list_configs(paths.certificates / SERVICES_DIR)]:
+        found.append(f"this ends the renewal of {abbreviate_list(labels)}")
+    if settings.listen.check:
+        found.append("a proxy that asks this host's check refuses every request after this removal")
+    return found
 
 
 def describe_reinstall(setup: openssh.SSHSetup | None, *, has_timer: bool) -> str:
@@ -67,9 +83,8 @@ def main() -> None:
     file, keys = SYSTEM_HOME / "certmesh.toml", ""
     with suppress(MeshError):  # there may be no node
         settings = load_valid_part_of_settings(file)
-        if settings.listen.check:
-            sys.stderr.write(f"{CHECK_WARNING}\n")
         paths = resolve_node_paths(file, settings)
+        sys.stderr.writelines(f"certmesh: {line}\n" for line in list_consequences(settings, paths))
         keys = describe_remaining_keys(paths.certificates / SERVICES_DIR)
     roots = ""
     with suppress(MeshError):  # an unreadable store must not cost the note about the keys

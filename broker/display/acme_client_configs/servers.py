@@ -18,10 +18,11 @@ def render_caddy(setup: ACMEClientConfigParams) -> list[str]:
     """
     url, directory = setup.ca_address.directory_url, f"/etc/caddy/certmesh-{setup.mesh}"
     account = re.sub("[:/]", "-", url.removeprefix("https://"))
+    root, copy_root = shell.render_root_copy(setup, "/etc/caddy")
     tls = f"""tls {{
     issuer acme {{
         dir {url}
-        trusted_roots {setup.root_certificate_path}
+        trusted_roots {root}
         eab {setup.kid} {setup.key}
     }}
 }}"""
@@ -47,6 +48,7 @@ Replace the eab line under /etc/caddy with this one, restart Caddy, and run this
 END
   exit 1
 fi
+{copy_root}
 port=$(members https_port | grep -o '^[0-9]*') || port=443
 {shell.UNDO_FUNCTIONS}
 advise() {{
@@ -95,12 +97,14 @@ finish
 
 def render_traefik(setup: ACMEClientConfigParams) -> list[str]:
     """Append to Traefik's static configuration, which cannot include another file."""
+    root, copy_root = shell.render_root_copy(setup, "/etc/traefik")
     script = rf"""
+{copy_root}
 resolver='certificatesResolvers:
   certmesh:
     acme:
       caServer: {setup.ca_address.directory_url}
-      caCertificates: [{setup.root_certificate_path}]
+      caCertificates: [{root}]
       certificatesDuration: 2160
       email: {LOCAL_EMAIL}
       storage: /etc/traefik/certmesh.json
@@ -124,7 +128,6 @@ if [ -e $base.toml ] || [ -e $base.yaml ] || is_configured_elsewhere ||
   printf 'and with another storage file if its name is taken:\n%s\n' "$resolver" >&2
   exit 1
 fi
-[ -d /etc/traefik ] || install -d /etc/traefik
 umask 022
 printf '\n%s\n' "$resolver" >>$base.yml
 """
@@ -222,7 +225,9 @@ server {
     server_name$names;
     location / { return 301 https://\$host\$request_uri; }
 }"""
+    root, copy_root = shell.render_root_copy(setup, "/etc/nginx")
     script = rf"""
+{copy_root}
 file=/etc/nginx/conf.d/certmesh.conf resolver=/etc/nginx/conf.d/certmesh-resolver.conf
 # a new file must load last, because the first server on a port is its default
 if [ ! -e $file ]; then
@@ -253,7 +258,7 @@ if [ -z "$issuer" ]; then
   [ ! -e $file ] || issuer=certmesh_{setup.kid}
   settings="acme_issuer $issuer {{
     uri {setup.ca_address.directory_url};
-    ssl_trusted_certificate {setup.root_certificate_path};
+    ssl_trusted_certificate {root};
     external_account_key {setup.kid} data:{setup.key};
     state_path /var/cache/nginx/acme-$issuer;
     accept_terms_of_service;

@@ -25,15 +25,29 @@ def render_root_install(setup: ACMEClientConfigParams) -> list[str]:
     ]
 
 
+def render_root_copy(setup: ACMEClientConfigParams, directory: str) -> tuple[str, str]:
+    """Return a path for the root beside a server's configuration, and the command that writes it.
+
+    Somebody who moves that directory to a new machine then has everything that it names.
+    """
+    path = f"{directory}/certmesh-{setup.mesh}.pem"
+    return path, f"install -D -m 644 {setup.root_certificate_path} {path}"
+
+
 def render_hosts_file(ca: CAAddress) -> list[str]:
+    """Replace the lines of an earlier run, which are marked, and keep all others."""
     if not ca.name:
         return []
-    hosts = "; ".join(f"echo {address} {ca.name}" for address in ca.addresses)
+    marked = f"{ca.name} # certmesh"
+    lines = " ".join(f"'{address} {marked}'" for address in ca.addresses)
     return [
-        "# add the CA's name to /etc/hosts unless it already resolves",
-        "# (a standby that is added later needs a line too; for DNS records: certmesh acme show)",
-        f"getent hosts {ca.name} >/dev/null ||",
-        f'  ([ -z "$(tail -c 1 /etc/hosts)" ] || echo; {hosts}) | sudo tee -a /etc/hosts',
+        "# put the CA's addresses in /etc/hosts, unless DNS has them (see: certmesh acme show)",
+        "# repeat this setup if the CA moves or gains a standby",
+        f"if grep -qs '^[^#]*[[:space:]]{ca.name}' /etc/hosts ||",
+        f"  ! getent hosts {ca.name} >/dev/null; then",
+        f"  (others=$(sed '/ {marked}$/d' /etc/hosts) &&",
+        f"    printf '%s\\n' \"$others\" {lines} | sudo tee /etc/hosts >/dev/null)",
+        "fi",
     ]
 
 

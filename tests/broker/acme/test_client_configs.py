@@ -48,14 +48,30 @@ def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str
     return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
 
 
+def update_hosts_file(hosts: Path, *addresses: str, is_in_dns: bool = False) -> str:
+    script = "\n".join(shell.render_hosts_file(replace(ADDRESS, addresses=addresses)))
+    lookup = ":" if is_in_dns else f'grep "$2" {hosts}'
+    prelude = f'sudo() {{ "$@"; }}; getent() {{ {lookup}; }}\n'
+    subprocess.run(["sh", "-ec", prelude + script.replace("/etc/hosts", str(hosts))], check=True)
+    return hosts.read_text()
+
+
 @pytest.mark.parametrize("ending", ["", "\n"])
-def test_hosts_file_keeps_its_last_line(tmp_path: Path, ending: str) -> None:
+@pytest.mark.parametrize("own", ["10.0.0.9 printer", "10.8.0.1 ca.home.internal"])
+def test_hosts_file_follows_the_ca_and_keeps_the_other_lines(
+    tmp_path: Path, own: str, ending: str
+) -> None:
     hosts = tmp_path / "hosts"
-    hosts.write_text(f"10.0.0.9 printer{ending}")
-    script = "\n".join(shell.render_hosts_file(ADDRESS)).replace("/etc/hosts", str(hosts))
-    prelude = f'sudo() {{ "$@"; }}; getent() {{ grep "$2" {hosts}; }}'
-    subprocess.run(["sh", "-ec", f"{prelude}\n{script}\n{script}"], check=True)
-    assert hosts.read_text() == "10.0.0.9 printer\n10.0.0.1 ca.home.internal\n"
+    hosts.write_text(own + ending)
+    for addresses in (["10.0.0.1"], ["10.0.0.1"], ["10.0.0.4", "10.0.0.2"]):
+        ours = [f"{address} ca.home.internal # certmesh" for address in addresses]
+        assert update_hosts_file(hosts, *addresses).splitlines() == [own, *ours]
+
+
+def test_hosts_file_is_left_alone_if_dns_has_the_name(tmp_path: Path) -> None:
+    hosts, text = tmp_path / "hosts", "# 10.0.0.7 ca.home.internal\n"
+    hosts.write_text(text)
+    assert update_hosts_file(hosts, "10.0.0.1", is_in_dns=True) == text
 
 
 @pytest.mark.parametrize(

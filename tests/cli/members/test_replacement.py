@@ -75,7 +75,7 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
     assert list_grants("birch") == grants != []
     assert "files.home.arpa" in mesh["birch"].broker.ledger.member_by_host("atlas").sans
 
-    ssh, mqtt, web = (shlex.split(line, comments=True) for line in there)
+    mqtt, web, ssh = (shlex.split(line, comments=True) for line in there)
     assert (ssh, mqtt) == (["ssh", "enable", "--allow", "root=admins"], ["cert", "add", "mqtt"])
     options = add.make_context("add", web[2:]).params
     expected = {"place": PLACE, "owner": "www-data", "reload": ("nginx",), "key": "rsa2048"}

@@ -6,19 +6,31 @@ from pathlib import Path
 import pytest
 
 from broker.cli.service import removal
+from broker.host.service_files import SERVICES_DIR
 
 PRERM = Path(__file__).parents[3] / "contrib/debian/prerm"
 
 
-@pytest.mark.parametrize(("check", "is_warned"), [("127.0.0.1:7450", True), ("", False)])
-def test_removal_warns_only_if_a_proxy_may_ask_this_hosts_check(
-    tmp_path, monkeypatch, capsys, check, is_warned
-):
+@pytest.mark.parametrize(
+    ("check", "files", "expected"),
+    [
+        ("", ["membership.json"], []),
+        ("127.0.0.1:7450", ["membership.json"], ["refuses every request"]),
+        ("127.0.0.1:7450", [], []),  # it has left
+        ("", ["membership.json", "ca/keys.sealed"], ["a purge deletes the key"]),
+        ("", ["membership.json", f"certs/{SERVICES_DIR}/web.json"], ["renewal of web"]),
+    ],
+)
+def test_removal_warns_of_what_it_breaks(tmp_path, monkeypatch, capsys, check, files, expected):
     (tmp_path / "certmesh.toml").write_text(f'[listen]\ncheck = "{check}"\n')
+    for name in files:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text('{"label": "web"}')
     monkeypatch.setattr(removal, "SYSTEM_HOME", tmp_path)
     monkeypatch.setattr(removal, "NOTES", tmp_path / "notes")
     removal.main()
-    assert ("refuses every request" in capsys.readouterr().err) == is_warned
+    lines = capsys.readouterr().err.splitlines()
+    assert all(text in line for text, line in zip(expected, lines, strict=True))
 
 
 def run_prerm(root: Path, *arguments: str) -> str:

@@ -115,8 +115,26 @@ def test_caddy_with_two_sites_gains_two_names_and_serves_all_after_a_restart(hom
         run_setup(home, "caddy", "caddy", name)
         sites[f"https://{name}"] = f"application for {name}"
         wait_for_sites(home, "caddy", sites)
+    home.sh("caddy", "rm /etc/ssl/certmesh-home.pem")  # as if only /etc/caddy had been restored
     restart(home, "caddy")
     wait_for_sites(home, "caddy", sites)
+
+
+def test_caddy_follows_a_restored_ca_to_its_new_address_by_the_printed_step(home: Home) -> None:
+    add_server(home, "caddy", CADDY)
+    run_setup(home, "caddy", "caddy", "wiki.home.arpa")
+    wait_for_sites(home, "caddy", {"https://wiki.home.arpa": "application"})
+    files = (
+        "cd /root; certmesh backup create -o home.cmbackup >&2; tar c kit home.cmbackup | base64"
+    )
+    archive = home.sh("atlas", files)
+    home.hosts["atlas"].power_off()
+    home.add_machine("atlas")
+    restore = "certmesh backup restore home.cmbackup --kit-file kit --yes; certmesh up --timeout 3m"
+    assert "acme show" in home.sh("atlas", f"cd /root; base64 -d | tar x; {restore}", archive)
+
+    run_setup(home, "caddy", "caddy", "git.home.arpa")
+    wait_for_sites(home, "caddy", {"https://git.home.arpa": "application"})
 
 
 def test_apache_with_two_sites_gains_two_names_and_serves_all_after_a_restart(home: Home) -> None:

@@ -148,4 +148,6 @@ def create_host(node: RealNode) -> Iterator[AcmeClientHost]:
 
 
 def read_tree(directory: Path) -> dict[Path, bytes | None]:
-    return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
+    """Leave out the mesh's root. It stays after a failure, because the advised settings name it."""
+    paths = set(directory.rglob("*")) - {directory / "certmesh-pool.pem"}
+    return {path: path.read_bytes() if path.is_file() else None for path in paths}

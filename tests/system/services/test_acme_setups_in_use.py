@@ -133,6 +133,7 @@ def test_caddy_gains_a_name_beside_the_snippet_of_an_earlier_release(host: AcmeC
     first = invite_caddy(host, "old", "o1.home.arpa")
     host.run_shell_script(first[: first.index("\nEND\n")] + "\nEND\n")
     settings = "\n".join(re.findall(r"^ {8}(?:dir|trusted_roots|eab) .*", first, re.MULTILINE))
+    settings = settings.replace("/etc/caddy/", "/etc/ssl/")
     sites = f"(certmesh) {{\n tls {{\n issuer acme {{\n{settings}\n}}\n}}\n}}\n"
     with run_caddy(host, sites + "o1.home.arpa {\n import certmesh\n respond old\n}\n"):
         host.run_shell_script(invite_caddy(host, "old", "o2.home.arpa"))

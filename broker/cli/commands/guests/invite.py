@@ -91,7 +91,8 @@ def invite(
         content = acme_client_configs.render_client_file(client, setup).encode()
         write_certificate_output_files(paths, [OutputFile("", content, is_secret=True)])
     ctx.screen.report_all(wildcards.check_credentials(invitation))
-    finish = partial(add_or_suggest_probes, ctx, label, probes, invitation.names, "unverified")
+    newest_first = sorted(invitation.names, key=lambda name: name not in map(str.lower, names))
+    finish = partial(add_or_suggest_probes, ctx, label, probes, newest_first, "unverified")
     if ctx.json:
         payload = to_json_value(invitation) | {"directory": address.directory_url}
         del payload["door"]
