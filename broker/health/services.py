@@ -84,6 +84,8 @@ def _alert(
         events.append("served.mismatch")
     has_failed = entry.step and entry.state != "revoked" and not report.fails_crl_test
     detail = f"the {entry.step} step failed: {entry.detail}" if has_failed else entry.detail
+    if is_down and entry.state == "waiting":
+        detail = entry.detail if report.successor else f"it is stopped or does not answer: {detail}"
     about = format_service_subject(member_id, entry.name)
     return tuple(Notice(event, about, entry.host, detail) for event in events)
 

@@ -92,6 +92,11 @@ def is_local_address(address: str) -> bool:
     return literal.is_loopback or _get_route_source_address(str(literal)) == str(literal)
 
 
+def is_on_internal_bridge(address: str) -> bool:
+    """Return whether this machine has the address on a bridge for its own containers or VMs."""
+    return any(one.address == address and one.is_internal for one in _list_stable())
+
+
 def resolve_wildcard_bind_address(host: str) -> str:
     """Return the address to bind: `::` becomes `0.0.0.0` if dual-stack IPv6 is unavailable."""
     return (

@@ -59,7 +59,14 @@ SITE_FINDINGS: dict[CRLState, tuple[State, str, str]] = {
         "fails or refuses without a verdict from the revocation check",
         f"compare the proxy's configuration with {CONFIG_COMMAND}; see its log",
     ),
-    "silent": ("warn", "is not responding", "start the proxy, or remove it from check.sites"),
+    "silent": (
+        "warn",
+        "is not responding",
+        (
+            "start the proxy, and check that its name resolves on this host; if the site is gone, "
+            "remove it from check.sites"
+        ),
+    ),
 }
 
 

@@ -404,7 +404,7 @@ def test_service_that_stays_down_raises_an_alert(mesh: InProcessMesh) -> None:
         advance_clock_and_check_alerts(mesh, ROUTINE_S * 600)
     assert list_notified_events(atlas) == [("served.mismatch", "nas")]
     assert "--probe PORT, on nas" in list_warnings(atlas)[0]
-    assert "timed out" in list_notifications(atlas)[0].detail
+    assert all(text in list_notifications(atlas)[0].detail for text in ("stopped", "timed out"))
     report(mesh, deployed)
     assert list_notified_events(atlas)[-1] == ("renewal.recovered", "nas")
 

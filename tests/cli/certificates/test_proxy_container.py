@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from broker.cli.commands.certificates import trust_check
 from broker.cli.commands.certificates.services import proxy_container
 from broker.deploy import containers, programs
 from broker.deploy.containers import (
@@ -108,6 +109,17 @@ def test_no_address_is_guessed(certmesh, existing, container):
 def test_container_on_the_hosts_network_uses_loopback(certmesh, existing, mode):
     existing.update(caddy=make(mode, ""), vpn=make("host", "", name="vpn"))
     assert "auth 127.0.0.1:7649" in certmesh(*CHECK).out
+
+
+@pytest.mark.usefixtures("service")
+def test_removed_container_causes_no_advice_about_mounts_or_exposure(
+    certmesh, existing, monkeypatch
+):
+    existing.clear()
+    monkeypatch.setattr(trust_check, "is_on_internal_bridge", BRIDGE.__eq__)
+    done = certmesh(*CHECK, "--listen", f"{BRIDGE}:7649")
+    assert f"auth {BRIDGE}:7649" in done.out
+    assert ("mount" in done.err, "warning" in done.err) == (False, False)
 
 
 @pytest.mark.usefixtures("service")

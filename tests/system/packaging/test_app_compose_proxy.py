@@ -63,6 +63,7 @@ def visit(site, name, phone=""):
     """Return the HTTP status and the page."""
     curl = ["curl", "-s", "-m20", "--noproxy", "*", "--cacert", ROOT_PEM, "-w", "%{http_code}"]
     curl += ["--cert", f"/root/{phone}.pem"] if phone else []
+    curl += ["--connect-to", "::127.0.0.1:"]  # the host cannot resolve the names
     output = site.host.run(*curl, f"https://{name}.home.arpa").stdout
     return int(output[-3:]), output[:-3].strip()
 
@@ -84,7 +85,6 @@ def start_office(site):
         site.shell(f"mkdir -p /srv/office/caddy /srv/office/{name}")
         site.write(f"/srv/office/{name}/index.html", name)
         services[name] = {"command": "httpd -f -p 80 -h /www", "volumes": [f"./{name}:/www"]}
-        site.shell(f"echo 127.0.0.1 {name}.home.arpa >>/etc/hosts")
     site.write(CADDYFILE, CADDY_OPTIONS)
     start_project(site, "office", services)
 
@@ -119,7 +119,9 @@ def test_pasted_protection_refuses_a_revoked_phone_also_after_a_reboot(site):
     assert not refusal.stdout
     command = re.search(r"certmesh trust check .*", refusal.stderr)
     assert command, refusal.stderr
-    block = paste(site, command[0]).stdout
+    done = paste(site, command[0])
+    block = done.stdout
+    assert "replace it" in done.stderr
     site.write(CADDYFILE, CADDY_OPTIONS + format_open_site("wiki") + block)
     site.shell(f"cd /srv/office; docker compose exec -T caddy {RELOAD_CADDY} </dev/null")
     assert visit(site, "photos", "ben") == (200, "photos")

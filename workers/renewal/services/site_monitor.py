@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from broker.clock import wall_clock_s
 from broker.deploy.service import list_configs, read_status
 from broker.deploy.sites import Site, read_sites
+from broker.host.addresses import is_on_internal_bridge
 from broker.host.service_files import SERVICES_DIR
 from broker.runtime.paths import Paths
 from broker.settings.advertised_addresses import split_host_and_port
@@ -30,6 +31,7 @@ class SiteMonitor:
     """Tests all sites together, because the broker dates a report as a whole."""
 
     def __init__(self, settings: Settings, paths: Paths) -> None:
+        self._settings = settings
         self._plans = {url: plan_test(url, settings) for url in settings.check.sites[:SITES_MAX]}
         self._scheduler = SiteScheduler(paths, paths.run, INTERVAL_MS)
         self._services = paths.certificates / SERVICES_DIR
@@ -48,9 +50,13 @@ class SiteMonitor:
         if scheduler.is_idle and any(map(scheduler.is_due, scheduler.sites)):
             mesh = ctx.node().mesh
             if mesh is not None and mesh.primary is not None:
-                sites = self._get_sites().items()
-                scheduler.start(mesh.primary, [self._plans[u]._replace(site=s) for u, s in sites])
+                scheduler.start(mesh.primary, self._plan_tests())
         return None if scheduler.is_idle else POLL_MS
+
+    def _plan_tests(self) -> list[site_logic.Plan]:
+        """Plan anew, because Docker may create its bridge after this process has started."""
+        sites = self._get_sites().items()
+        return [plan_test(url, self._settings)._replace(site=site) for url, site in sites]
 
     def _get_sites(self) -> dict[str, Site]:
         by_label = {site.label: site for site in self._scheduler.sites}
@@ -78,10 +84,15 @@ class SiteMonitor:
 
 
 def plan_test(url: str, settings: Settings) -> site_logic.Plan:
-    """Seek a site on this host if only a local proxy can reach the check, and else by its name."""
+    """Seek a site on this host if only a local proxy can reach the check, and else by its name.
+
+    A proxy behind one of this host's bridges usually publishes its port here, so it needs no DNS.
+    """
     target = parse_tls_probe_target(url)
     site = Site(target.host, target.port, is_required=True)
     plan = site_logic.Plan(site, (url,), (target.host,), "always", needs_verdict=True)
-    if is_loopback(split_host_and_port(settings.listen.check)[0]):
-        return plan._replace(targets=(replace(target, host=LOCAL_HOST).url,), fallback=url)
-    return plan
+    address = split_host_and_port(settings.listen.check)[0]
+    local = replace(target, host=LOCAL_HOST).url
+    if is_loopback(address):
+        return plan._replace(targets=(local,), fallback=url)
+    return plan._replace(fallback=local) if is_on_internal_bridge(address) else plan

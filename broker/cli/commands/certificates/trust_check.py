@@ -32,6 +32,7 @@ from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.display import proxy_configs
 from broker.errors import ConflictError, MeshError
 from broker.host import listeners
+from broker.host.addresses import is_on_internal_bridge
 from broker.runtime.exit_codes import Exit
 from broker.settings import advertised_addresses, probe_target
 from broker.settings.validation import is_loopback
@@ -415,7 +416,7 @@ def _print_container_steps(
         ctx.screen.print_note(f"to deliver the files that this reads: {ctx.format_command(add)}")
         if not is_public:
             ctx.screen.print_note("to keep a certificate from a public CA instead, add --public")
-    if not place.directory:
+    if place.is_known and not place.directory:
         ctx.screen.print_note(
             f"{place.container} must mount {service.directory}; if at another path, use that one"
         )
@@ -446,6 +447,9 @@ def _print_next_steps(
         )
     if not is_restricted:
         ctx.screen.print_note("every host and client certificate passes; to name some, add --allow")
+    ctx.screen.print_note(
+        f"if {proxy} already has a site for {site.host}, replace it with this one; do not keep both"
+    )
     if site.url in ctx.settings.check.sites:
         ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
     else:
@@ -461,7 +465,8 @@ def _warn_of_ways_around(
 
 def _may_leave_host(address: str, place: proxy_container.Place) -> bool:
     host = advertised_addresses.split_host_and_port(address)[0]
-    return not is_loopback(host) and not (place.gateway and host == place.gateway)
+    is_for_container = place.container and (host == place.gateway or is_on_internal_bridge(host))
+    return not is_loopback(host) and not is_for_container
 
 
 def _print_warnings(
