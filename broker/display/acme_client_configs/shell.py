@@ -35,11 +35,12 @@ def render_root_copy(setup: ACMEClientConfigParams, directory: str) -> tuple[str
 
 
 def render_hosts_file(ca: CAAddress) -> list[str]:
-    """Replace the lines of an earlier run, which are marked, and keep all others."""
+    """Replace the lines of an earlier run, which are marked, and name other outdated ones."""
     if not ca.name:
         return []
     marked = f"{ca.name} # certmesh"
     lines = " ".join(f"'{address} {marked}'" for address in ca.addresses)
+    current = " ".join(f"-e {address}" for address in ca.addresses)
     return [
         "# put the CA's addresses in /etc/hosts, unless DNS has them (see: certmesh acme show)",
         "# repeat this setup if the CA moves or gains a standby",
@@ -47,6 +48,8 @@ def render_hosts_file(ca: CAAddress) -> list[str]:
         f"  ! getent hosts {ca.name} >/dev/null; then",
         f"  (others=$(sed '/ {marked}$/d' /etc/hosts) &&",
         f"    printf '%s\\n' \"$others\" {lines} | sudo tee /etc/hosts >/dev/null)",
+        f"  grep '^[^#]*[[:space:]]{ca.name}' /etc/hosts | grep -vwF {current} |",
+        "    sed 's|^|unless the CA still has this address, delete it from /etc/hosts: |' >&2",
         "fi",
     ]
 

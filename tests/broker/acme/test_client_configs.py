@@ -59,13 +59,15 @@ def update_hosts_file(hosts: Path, *addresses: str, is_in_dns: bool = False) -> 
 @pytest.mark.parametrize("ending", ["", "\n"])
 @pytest.mark.parametrize("own", ["10.0.0.9 printer", "10.8.0.1 ca.home.internal"])
 def test_hosts_file_follows_the_ca_and_keeps_the_other_lines(
-    tmp_path: Path, own: str, ending: str
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], own: str, ending: str
 ) -> None:
     hosts = tmp_path / "hosts"
     hosts.write_text(own + ending)
     for addresses in (["10.0.0.1"], ["10.0.0.1"], ["10.0.0.4", "10.0.0.2"]):
         ours = [f"{address} ca.home.internal # certmesh" for address in addresses]
         assert update_hosts_file(hosts, *addresses).splitlines() == [own, *ours]
+        outdated = [line.rpartition(": ")[2] for line in capfd.readouterr().err.splitlines()]
+        assert outdated == ([own] if ADDRESS.name in own else [])
 
 
 def test_hosts_file_is_left_alone_if_dns_has_the_name(tmp_path: Path) -> None:

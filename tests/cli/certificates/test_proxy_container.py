@@ -120,6 +120,7 @@ def test_removed_container_causes_no_advice_about_mounts_or_exposure(
     done = certmesh(*CHECK, "--listen", f"{BRIDGE}:7649")
     assert f"auth {BRIDGE}:7649" in done.out
     assert ("mount" in done.err, "warning" in done.err) == (False, False)
+    assert "warning" not in certmesh("trust", "check", "--enable").err
 
 
 @pytest.mark.usefixtures("service")

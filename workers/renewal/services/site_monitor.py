@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from broker.clock import wall_clock_s
 from broker.deploy.service import list_configs, read_status
 from broker.deploy.sites import Site, read_sites
+from broker.host import listeners
 from broker.host.addresses import is_on_internal_bridge
 from broker.host.service_files import SERVICES_DIR
 from broker.runtime.paths import Paths
@@ -92,7 +93,9 @@ def plan_test(url: str, settings: Settings) -> site_logic.Plan:
     site = Site(target.host, target.port, is_required=True)
     plan = site_logic.Plan(site, (url,), (target.host,), "always", needs_verdict=True)
     address = split_host_and_port(settings.listen.check)[0]
-    local = replace(target, host=LOCAL_HOST).url
     if is_loopback(address):
-        return plan._replace(targets=(local,), fallback=url)
-    return plan._replace(fallback=local) if is_on_internal_bridge(address) else plan
+        return plan._replace(targets=(replace(target, host=LOCAL_HOST).url,), fallback=url)
+    if is_on_internal_bridge(address):
+        published = listeners.choose_address(target.port, LOCAL_HOST)
+        return plan._replace(fallback=replace(target, host=published).url)
+    return plan

@@ -465,8 +465,7 @@ def _warn_of_ways_around(
 
 def _may_leave_host(address: str, place: proxy_container.Place) -> bool:
     host = advertised_addresses.split_host_and_port(address)[0]
-    is_for_container = place.container and (host == place.gateway or is_on_internal_bridge(host))
-    return not is_loopback(host) and not is_for_container
+    return not (is_loopback(host) or host == place.gateway or is_on_internal_bridge(host))
 
 
 def _print_warnings(
