@@ -66,15 +66,15 @@ venv-dev: $(DEV) ## add the test and lint tools to ./.venv
 
 .PHONY: demo
 demo: $(RUNTIME) ## run three nodes on this machine: CA, mutual TLS and failover (about 1 minute)
-	@$(BIN)/python -m broker.demo $(DEMO)
+	@$(BIN)/python -m broker.cli.demo $(DEMO)
 
 .PHONY: demo-keep
 demo-keep: $(RUNTIME) ## run the demo and leave its nodes running
-	@$(BIN)/python -m broker.demo --keep $(DEMO)
+	@$(BIN)/python -m broker.cli.demo --keep $(DEMO)
 
 .PHONY: demo-clean
 demo-clean: $(RUNTIME) ## stop the demo's nodes and remove ./.demo
-	@$(BIN)/python -m broker.demo --clean
+	@$(BIN)/python -m broker.cli.demo --clean
 
 .PHONY: up
 up: $(RUNTIME) ## create and start a CA in ./.node (or NODE=DIR)
@@ -185,7 +185,7 @@ networks: $(DEV) ## run the tutorial in each of several network layouts (needs r
 
 .PHONY: ssh
 ssh: $(DEV) ## test SSH certificates on the OpenSSH of Debian 12 and 13 (needs root and make services)
-	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/system/ssh tests/broker/ssh
+	@OPENSSH_SUITES="bookworm trixie" $(BIN)/pytest -q tests/system/ssh tests/broker/server/holders/ssh
 
 .PHONY: sim
 sim: $(DEV) ## simulate meshes under SEEDS fault schedules (SIM=--mutants: remove each rule in turn)

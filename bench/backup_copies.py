@@ -17,11 +17,11 @@ from bench.ledger_growth import MEGABYTE
 from bench.loopback_nodes import wait_until
 from bench.process_usage import read_disk_writes_mb
 from bench.report import BenchmarkResult, summarize_samples
-from broker.backup import fresh_copy
-from broker.clock import boottime_ms, wall_clock_s
-from broker.core.batch import Batch
-from broker.failover.takeover import run_periodic_failover_tasks
-from broker.units import DAY_S, HOUR_S, UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.units import DAY_S, HOUR_S, UnixSeconds
+from broker.server.cluster.backup import fresh_copy
+from broker.server.cluster.failover.takeover import run_periodic_failover_tasks
+from broker.server.engine.core.batch import Batch
 from broker.wire import copy_transfer as wire
 from broker.wire.backup_copies import BackupCopiesView, CopyOffer, CopyReport, SetBackupCopies
 from broker.wire.facts import SSHUserCertified

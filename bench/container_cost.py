@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from bench.report import BenchmarkResult, summarize_samples
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import install_certmesh
 from tests.system.packaging import debian_host, engines
 from tests.system.packaging.deployment_site import Site

@@ -11,8 +11,8 @@ from bench.ledger_growth import MEGABYTE
 from bench.loopback_nodes import BenchNode, running_primary_and_member, wait_until
 from bench.process_usage import read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
-from broker.backup import copy_store
-from broker.ledger.sqlite.file import read_snapshot
+from broker.server.cluster.backup import copy_store
+from broker.server.ledger.sqlite.file import read_snapshot
 from broker.wire.node import Membership
 
 PADDING_MB = 100

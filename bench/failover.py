@@ -20,9 +20,9 @@ from bench.loopback_nodes import (
 )
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import RawBrokerClient, append_members_to_ledger, make_csr
-from broker.ledger.journal_pages import convert_row_to_replicated_entry
-from broker.ledger.ledger import Ledger
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.ledger.journal_pages import convert_row_to_replicated_entry
+from broker.server.ledger.ledger import Ledger
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.enrollment import (
     CreateInvite,

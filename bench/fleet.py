@@ -22,8 +22,8 @@ from bench.loopback_nodes import (
 )
 from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
-from broker.clock import wall_clock_s
-from broker.node.presence import scale_heartbeat_interval_ms
+from broker.common.clock import wall_clock_s
+from broker.server.engine.peers.presence import scale_heartbeat_interval_ms
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership
 from broker.wire.roster import HeartbeatAnswer

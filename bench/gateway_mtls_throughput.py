@@ -20,8 +20,8 @@ from bench.https_load_generator import HTTPSClient, connect_https_client, measur
 from bench.process_usage import list_process_tree_pids, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import run_broker_process, temporary_mesh_home
-from broker.clock import wall_clock_s
-from broker.runtime.paths import Paths
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership
 from tests.support.workers.fake_members import FakeMembers, FakeMemberState

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 
 from bench.standalone_broker import temporary_mesh_home
-from broker.clock import wall_clock_s
-from broker.ledger.ledger import Ledger
-from broker.runtime.paths import Paths
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths
+from broker.common.units import UnixSeconds
+from broker.server.ledger.ledger import Ledger
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import AuthenticatedPeer
 

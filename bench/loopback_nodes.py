@@ -19,8 +19,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from bench.standalone_broker import RawBrokerClient
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import load_settings
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import load_settings
 from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply

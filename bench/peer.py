@@ -26,7 +26,7 @@ from joserfc import jwt
 from joserfc.jwk import ECKey
 
 from bench.https_load_generator import HTTPSClient, connect_https_client
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 
 PROGRAMS = Path(__file__).parents[1] / ".services/usr/bin"
 PORT = 17743

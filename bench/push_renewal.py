@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import run_broker_process, temporary_mesh_home
-from broker.clock import wall_clock_s
-from broker.runtime.paths import Paths
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths
 from broker.wire.node import Membership
 from tests.support.workers.fake_members import GOOD, HUNG, FakeMembers, MemberBehavior
 

@@ -13,8 +13,8 @@ from bench.standalone_broker import (
     run_broker_process,
     temporary_mesh_home,
 )
-from broker.errors import ErrorCode
-from broker.runtime.paths import Paths
+from broker.common.errors import ErrorCode
+from broker.common.runtime.paths import Paths
 from broker.wire.base import ErrorReply
 from broker.wire.enrollment import JoinMeshRequest
 from broker.wire.ids import Service

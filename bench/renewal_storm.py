@@ -12,8 +12,8 @@ from bench.standalone_broker import (
     run_broker_process,
     temporary_mesh_home,
 )
-from broker.ledger.ledger import Ledger
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
+from broker.server.ledger.ledger import Ledger
 from broker.wire.base import ErrorReply
 from broker.wire.enrollment import GetCACertificatesAndCRLs
 from broker.wire.ids import Service

@@ -23,7 +23,7 @@ from bench.process_usage import (
 )
 from bench.report import BenchmarkResult, summarize_samples
 from bench.step_ca_renewal import make_renewal_body
-from broker.node.presence import RESAVE_INTERVAL_MS
+from broker.server.engine.peers.presence import RESAVE_INTERVAL_MS
 
 WARM_UP_S = 40.0
 """Long enough for the first heartbeats, CRLs and bundles to arrive, and for both nodes to idle."""

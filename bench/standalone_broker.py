@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from broker.clock import wall_clock_s
-from broker.ledger.ledger import Ledger
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.sockets import connect_dealer
-from broker.settings.loading import load_settings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.sockets import connect_dealer
+from broker.common.settings.loading import load_settings
+from broker.common.units import UnixSeconds
+from broker.server.ledger.ledger import Ledger
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.facts import CertificateIssued, MemberJoined

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from bench.report import BenchmarkResult, summarize_samples
 from bench.standalone_broker import RawBrokerClient, append_members_to_ledger
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import load_settings
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, ListWorkers, WorkersView
 

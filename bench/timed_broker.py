@@ -6,10 +6,10 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import Paths
-from broker.settings.loading import load_settings
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import load_settings
+from broker.server.periodic import PeriodicTasks
 from broker.wire.base import ErrorReply, Request
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker

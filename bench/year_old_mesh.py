@@ -5,8 +5,8 @@ from pathlib import Path
 
 from bench import ledger_growth
 from bench.ledger_growth import HOSTS, YEAR_S
-from broker.clock import wall_clock_s
-from broker.units import DAY_S
+from broker.common.clock import wall_clock_s
+from broker.common.units import DAY_S
 from broker.wire.facts import AnyFact, BackupCreated
 from tests.support.ledger.fact_builders import certificate_issued, member_joined
 from tests.support.mesh import guest_helpers

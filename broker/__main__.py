@@ -5,9 +5,9 @@ from functools import partial
 from pathlib import Path
 from pkgutil import resolve_name
 
-from broker.runtime.main import FOREGROUND, run_process
-from broker.runtime.privileges import RequiredPrivileges
-from broker.serve import run_broker_until_stopped
+from broker.common.runtime.main import FOREGROUND, run_process
+from broker.common.runtime.privileges import RequiredPrivileges
+from broker.server.serve import run_broker_until_stopped
 
 ONE_SHOT_COMMANDS = {
     "create": "create:run_create_mesh_command",
@@ -24,7 +24,7 @@ ONE_SHOT_COMMANDS = {
     "seal-root-key": "root_key:run_seal_root_key_command",
     "sign-cross": "cross_sign:run_cross_sign_root_command",
 }
-"""Functions in `broker.oneshot`, which a running broker need not import.
+"""Functions in `server.subcommands`, which a running broker need not import.
 
 The names are a stable interface. `restore` is separate because it also takes a file.
 """
@@ -34,10 +34,10 @@ RESTORE_ARGC = 3  # restore SETTINGS FILE
 def main(argv: list[str]) -> int:
     """Run the broker, or one of its one-shot subcommands."""
     if len(argv) == RESTORE_ARGC and argv[0] == "restore":
-        restore = resolve_name("broker.oneshot.restore:run_restore_command")
+        restore = resolve_name("broker.server.subcommands.restore:run_restore_command")
         return run_process(partial(restore, file=Path(argv[2])), [argv[1], FOREGROUND])
     if argv and argv[0] in ONE_SHOT_COMMANDS:
-        command = resolve_name(f"broker.oneshot.{ONE_SHOT_COMMANDS[argv[0]]}")
+        command = resolve_name(f"broker.server.subcommands.{ONE_SHOT_COMMANDS[argv[0]]}")
         return run_process(command, [*argv[1:], FOREGROUND])
     privileges = RequiredPrivileges(listens=("workers",), path_settings=("backup.directory",))
     return run_process(run_broker_until_stopped, argv, privileges)

@@ -11,7 +11,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-COMMIT_FILE = "broker/runtime/COMMIT"
+COMMIT_FILE = "broker/common/runtime/COMMIT"
 
 
 class CommitHook(BuildHookInterface):

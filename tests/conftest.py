@@ -17,12 +17,12 @@ import hypothesis
 import msgspec
 import pytest
 
-from broker.host import resolver
-from broker.runtime.logfile import LogFile
-from broker.runtime.logs import setup_logs
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import Settings
+from broker.common.host import resolver
+from broker.common.runtime.logfile import LogFile
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import Settings
 from tests.support import environment, node_logs
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock

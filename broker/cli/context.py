@@ -15,16 +15,16 @@ import click
 
 from broker.cli.terminal import shell
 from broker.cli.terminal.output import ColorMode, Screen
-from broker.display import hints
-from broker.errors import MeshError, NoMeshError, SettingsError, UnavailableError
-from broker.runtime.exit_codes import Exit
+from broker.common.display import hints
+from broker.common.errors import MeshError, NoMeshError, SettingsError, UnavailableError
+from broker.common.runtime.exit_codes import Exit
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from broker.cli.api.client import APIClient
-    from broker.runtime.paths import Paths
-    from broker.settings.sections import Settings
+    from broker.common.runtime.paths import Paths
+    from broker.common.settings.sections import Settings
 
 R = TypeVar("R")
 HOME_VARIABLE = "CERTMESH_HOME"
@@ -104,8 +104,8 @@ class CLIContext:
             NoMeshError: The home directory has no settings file.
             SettingsError: The settings file is invalid.
         """
-        from broker.settings.loading import load_settings  # noqa: PLC0415 (help needs no msgspec)
-        from broker.settings.sections import Settings  # noqa: PLC0415 (help needs no msgspec)
+        from broker.common.settings.loading import load_settings  # noqa: PLC0415 (help needs no msgspec)
+        from broker.common.settings.sections import Settings  # noqa: PLC0415 (help needs no msgspec)
 
         if not self.settings_file.exists() and self.node_option:
             return Settings()
@@ -122,7 +122,7 @@ class CLIContext:
         Raise `error` if those settings do not point to an enrolled node.
         """
         from broker.cli.settings_backup import load_valid_part_of_settings  # noqa: PLC0415 (help needs no msgspec)
-        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
+        from broker.common.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
         from broker.wire.problems import ProblemCode  # noqa: PLC0415 (help needs no msgspec)
 
         settings = load_valid_part_of_settings(self.settings_file)
@@ -138,7 +138,7 @@ class CLIContext:
 
     def _get_paths_of_running_node(self) -> "Paths":
         """Return `paths`, even if the settings file was broken after the node started."""
-        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
+        from broker.common.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
 
         try:
             return self.paths
@@ -161,7 +161,7 @@ class CLIContext:
     @property
     def paths(self) -> "Paths":
         """The node's file paths. Raises the same errors as `settings`."""
-        from broker.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
+        from broker.common.runtime.paths import resolve_node_paths  # noqa: PLC0415 (help needs no msgspec)
 
         return resolve_node_paths(self.settings_file, self.settings)
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 import click
 
-from broker.display import renamed_commands
+from broker.common.display import renamed_commands
 
 _RARE_SERVICE_OPTIONS = (
     "--share --group-readable --pkcs12 --run-as --crl-reload --require-crl-test --reset-crl-test "

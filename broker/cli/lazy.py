@@ -12,7 +12,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from broker.cli.help import build_unknown_command_error
-from broker.display import renamed_commands
+from broker.common.display import renamed_commands
 
 
 class LazyGroup(click.Group):

@@ -19,11 +19,11 @@ from broker.cli.help import (
 from broker.cli.node import privileges
 from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
-from broker.display.duration import Duration
-from broker.errors import MeshError
+from broker.common.duration import Duration
+from broker.common.errors import MeshError
 
 if TYPE_CHECKING:
-    from broker.runtime.paths import Paths
+    from broker.common.runtime.paths import Paths
 
 pass_session = click.make_pass_decorator(CLIContext, ensure=True)
 _REPEATED = "certmesh.repeated_options"

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 import click
 
-from broker.settings.probe_target import TARGET_FORMS, TARGETS_MAX, normalize_probe_target
+from broker.common.settings.probe_target import TARGET_FORMS, TARGETS_MAX, normalize_probe_target
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -12,84 +12,84 @@ from broker.cli.help import ADVANCED, write_examples, write_options
 from broker.cli.lazy import LazyGroup
 from broker.cli.options import build_global_options
 from broker.cli.terminal import exit_status, file_errors
-from broker.display.formatting import escape_for_terminal
-from broker.runtime.exit_codes import Exit
+from broker.common.display.formatting import escape_for_terminal
+from broker.common.runtime.exit_codes import Exit
 
 _COMMANDS_BY_TASK = {
     "Get started": {
-        "init": ("node.init:init", "Create a new mesh with this host as its CA."),
-        "up": ("node.up:up", "Start the node and wait until it is ready."),
-        "status": ("monitoring.status:status", "Show whether each service works, and what to fix."),
-        "trust": ("certificates.trust:trust", "Make browsers and devices trust the CA."),
+        "init": ("init.command:init", "Create a new mesh with this host as its CA."),
+        "up": ("up:up", "Start the node and wait until it is ready."),
+        "status": ("status.command:status", "Show whether each service works, and what to fix."),
+        "trust": ("trust.command:trust", "Make browsers and devices trust the CA."),
         "demo": ("demo:demo", "Run a three-node demo mesh on this machine."),
     },
     "Services, devices and people": {
         "cert": (
-            "certificates.cert:cert",
+            "cert.command:cert",
             "Give services certificates, and keep them deployed.",
         ),
-        "device": ("guests.guest:guest", "Manage certificates for devices and ACME clients."),
-        "ssh": ("certificates.ssh:ssh", "Manage SSH certificates for hosts and users."),
-        "login": ("certificates.login:login", "Let people sign in, or end a person's access."),
+        "device": ("device.command:guest", "Manage certificates for devices and ACME clients."),
+        "ssh": ("ssh.command:ssh", "Manage SSH certificates for hosts and users."),
+        "login": ("login.command:login", "Let people sign in, or end a person's access."),
         "approval": (
-            "members.approval:approval",
+            "approval:approval",
             "Approve or deny requests of hosts, services and devices.",
         ),
-        "acme": ("guests.acme:acme", "Enable, disable or inspect the ACME endpoint."),
-        "hook": ("certificates.hook:hook", "Manage deploy hooks, which run after a renewal."),
+        "acme": ("acme:acme", "Enable, disable or inspect the ACME endpoint."),
+        "hook": ("hook:hook", "Manage deploy hooks, which run after a renewal."),
         "access": ("access:access", "Show who has access, and set owners."),
     },
     "Hosts": {
-        "invite": ("members.invite:invite", "Create, list and revoke invites."),
-        "join": ("node.join:join", "Enroll this host in a mesh with an invite or TOTP code."),
-        "host": ("members.member:member", "List, revoke, reinstate or rename hosts."),
-        "leave": ("node.leave:leave", "Leave the mesh and delete this host's private key."),
+        "invite": ("invite:invite", "Create, list and revoke invites."),
+        "join": ("join.command:join", "Enroll this host in a mesh with an invite or TOTP code."),
+        "host": ("host.command:member", "List, revoke, reinstate or rename hosts."),
+        "leave": ("leave.command:leave", "Leave the mesh and delete this host's private key."),
         "enrollment": (
-            "members.enrollment:enrollment",
+            "enrollment:enrollment",
             "Enable or disable TOTP enrollment, or rotate its secret.",
         ),
-        "peers": ("members.peers:peers", "Show the other CA hosts and those discovered by mDNS."),
+        "peers": ("peers:peers", "Show the other CA hosts and those discovered by mDNS."),
     },
     "The CA": {
-        "ca": ("authority.ca:ca", "Manage the certificate authority."),
-        "standby": ("recovery.standby:standby", "Manage hot standbys and failover."),
-        "backup": ("recovery.backup:backup", "Create, list, verify and restore CA backups."),
-        "drill": ("recovery.drill:drill", "Test failure recovery on a copy of the node's data."),
+        "ca": ("ca.command:ca", "Manage the certificate authority."),
+        "standby": ("standby:standby", "Manage hot standbys and failover."),
+        "backup": ("backup.command:backup", "Create, list, verify and restore CA backups."),
+        "drill": ("drill.command:drill", "Test failure recovery on a copy of the node's data."),
         "review": (
-            "members.review:review",
+            "review:review",
             "Review a gap, or the results of a merge, restore or theft.",
         ),
-        "worker": ("members.worker:worker", "Manage remote renewal workers."),
+        "worker": ("worker:worker", "Manage remote renewal workers."),
     },
     "Monitor and troubleshoot": {
         "doctor": (
-            "monitoring.doctor:doctor",
+            "doctor:doctor",
             "Diagnose problems with this host and suggest fixes.",
         ),
         "dashboard": (
-            "monitoring.dashboard:dashboard",
+            "dashboard:dashboard",
             "Serve a dashboard that can be bookmarked.",
         ),
-        "notify": ("monitoring.notify:notify", "Set up, list and test alerts."),
-        "logs": ("monitoring.logs:logs", "Show the logs of this node's programs."),
-        "open": ("monitoring.open:open_", "Print a single-use login link for the dashboard."),
-        "events": ("monitoring.events:events", "Show recent events, or follow new ones."),
-        "audit": ("monitoring.audit:audit", "Read, verify and export the audit log."),
-        "token": ("members.token:token", "Create, list and revoke API tokens."),
-        "bugreport": ("monitoring.bugreport:bugreport", "Write a redacted diagnostic archive."),
+        "notify": ("notify.command:notify", "Set up, list and test alerts."),
+        "logs": ("logs:logs", "Show the logs of this node's programs."),
+        "open": ("open:open_", "Print a single-use login link for the dashboard."),
+        "events": ("events:events", "Show recent events, or follow new ones."),
+        "audit": ("audit.command:audit", "Read, verify and export the audit log."),
+        "token": ("token:token", "Create, list and revoke API tokens."),
+        "bugreport": ("bugreport.command:bugreport", "Write a redacted diagnostic archive."),
     },
     "This host": {
-        "config": ("node.config:config", "Show, change and validate settings."),
-        "down": ("node.up:down", "Stop the node."),
-        "restart": ("node.restart:restart", "Restart the node, or some of its programs."),
-        "service": ("node.service:service", "Manage the systemd service for this node."),
+        "config": ("config.command:config", "Show, change and validate settings."),
+        "down": ("up:down", "Stop the node."),
+        "restart": ("restart:restart", "Restart the node, or some of its programs."),
+        "service": ("service:service", "Manage the systemd service for this node."),
         "reload": (
-            "node.reload:reload_node",
+            "reload:reload_node",
             "Reload the configuration without stopping the node.",
         ),
-        "sync": ("node.sync:sync", "Renew what is due, fetch the CRL, and exit."),
-        "ps": ("node.ps:ps", "List this node's processes and their states."),
-        "ledger": ("node.ledger:ledger", "Manage this node's database (the ledger)."),
+        "sync": ("sync:sync", "Renew what is due, fetch the CRL, and exit."),
+        "ps": ("ps:ps", "List this node's processes and their states."),
+        "ledger": ("ledger:ledger", "Manage this node's database (the ledger)."),
         "completion": ("completion:completion", "Print a shell completion script."),
         "version": ("version:version", "Print the versions of certmesh and its dependencies."),
     },
@@ -174,7 +174,7 @@ def _print_full_help(ctx: click.Context, _option: click.Parameter, is_set: bool)
 
 def _print_version(ctx: click.Context, _option: click.Parameter, is_set: bool) -> None:  # noqa: FBT001 (click's callback signature)
     if is_set:
-        from broker.runtime.version import get_installed_version  # noqa: PLC0415 (keeps --help fast)
+        from broker.common.runtime.version import get_installed_version  # noqa: PLC0415 (keeps --help fast)
 
         click.echo(f"certmesh {get_installed_version()}")
         ctx.exit()

@@ -10,11 +10,15 @@ import tomllib
 from pathlib import Path
 
 from broker.cli.settings_storage import write_settings_file
-from broker.errors import SettingsError
-from broker.runtime.files import write_atomic_keep_group_read
-from broker.settings.loading import apply_environment_overrides, parse_settings
-from broker.settings.sections import Settings
-from broker.settings.toml_parsing import parse_lenient_toml, read_settings_bytes, read_toml_text
+from broker.common.errors import SettingsError
+from broker.common.runtime.files import write_atomic_keep_group_read
+from broker.common.settings.loading import apply_environment_overrides, parse_settings
+from broker.common.settings.sections import Settings
+from broker.common.settings.toml_parsing import (
+    parse_lenient_toml,
+    read_settings_bytes,
+    read_toml_text,
+)
 
 
 def get_settings_backup_path(file: Path) -> Path:

@@ -5,8 +5,8 @@ import os
 import stat
 from pathlib import Path
 
-from broker.errors import SettingsError
-from broker.runtime.files import write_atomic, write_atomic_keep_group_read
+from broker.common.errors import SettingsError
+from broker.common.runtime.files import write_atomic, write_atomic_keep_group_read
 
 _CANNOT_REPLACE = frozenset({errno.EBUSY, errno.EACCES, errno.EPERM, errno.EROFS})
 """The file is a mount point, or its directory is not writable."""

@@ -20,8 +20,8 @@ from typing import BinaryIO
 
 import msgspec
 
-from broker.errors import BackupRejectedError, ConflictError, StorageError
-from broker.runtime.files import FILE_MODE, fsync_directory
+from broker.common.errors import BackupRejectedError, ConflictError, StorageError
+from broker.common.runtime.files import FILE_MODE, fsync_directory
 
 ROOT = 0
 SUDO_UID = "SUDO_UID"

@@ -16,11 +16,11 @@ from broker.client import protocol
 from broker.client.channel import LocalConnector, PlainContext
 from broker.client.client_core import ClientCore, PendingRequest
 from broker.client.sync_client import BEAT_EVERY_MS, GOODBYE_TIMEOUT_MS, POLL_SLICE_MS
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import ConflictError, DeadlineError, MeshError, UnavailableError
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.units import Millis, UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import ConflictError, DeadlineError, MeshError, UnavailableError
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.units import Millis, UnixSeconds
 from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
 from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered

@@ -12,7 +12,7 @@ from typing import Self
 import zmq
 
 from broker.client.subscription import Subscription
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Event
 from broker.wire.messages import AnyEvent
 

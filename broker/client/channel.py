@@ -5,9 +5,9 @@ from typing import Any, Protocol
 import zmq
 
 from broker.client.protocol import WaitingForLedgerError, broker_unavailable_error
-from broker.errors import MeshError, UnavailableError
-from broker.runtime.paths import Paths
-from broker.runtime.sockets import connect_dealer
+from broker.common.errors import MeshError, UnavailableError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.sockets import connect_dealer
 
 __all__ = [
     "READABLE",

@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from broker.client import protocol
 from broker.client.channel import Channel, Connector, PlainContext
-from broker.clock import boottime_ms
-from broker.errors import MeshError, UnsupportedVersionError
-from broker.runtime.metrics import MetricsRecorder
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError, UnsupportedVersionError
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.units import Millis
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import convert_error_to_reply, decode_reply_envelope, extract_request_id
 from broker.wire.ids import Service

@@ -9,8 +9,8 @@ from typing import TypeVar
 
 import msgspec
 
-from broker import errors
-from broker.units import Millis
+from broker.common import errors
+from broker.common.units import Millis
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode
 from broker.wire.ids import Service

@@ -17,11 +17,11 @@ from typing_extensions import override
 from zmq.utils.monitor import parse_monitor_message
 
 from broker.client.channel import Channel, PlainContext
-from broker.clock import boottime_ms
-from broker.errors import ForbiddenError, UnavailableError
-from broker.runtime import sockets
-from broker.runtime.zmq_curve_keys import CurveKeyPair
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import ForbiddenError, UnavailableError
+from broker.common.runtime import sockets
+from broker.common.runtime.zmq_curve_keys import CurveKeyPair
+from broker.common.units import Millis
 from broker.wire.hostname import is_ip_address
 
 AUTH_RETRY_MS = 1_000

@@ -6,9 +6,9 @@ from typing import Any, Self
 import zmq
 
 from broker.client.channel import PlainContext
-from broker.errors import MeshError
-from broker.runtime.paths import Paths
-from broker.runtime.sockets import connect_event_subscriber
+from broker.common.errors import MeshError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.sockets import connect_event_subscriber
 from broker.wire.base import Event
 from broker.wire.codec import decode_event
 from broker.wire.messages import AnyEvent

@@ -13,11 +13,11 @@ import zmq
 from broker.client import protocol
 from broker.client.channel import Connector, LocalConnector, PlainContext
 from broker.client.client_core import ClientCore, PendingRequest
-from broker.clock import boottime_ms
-from broker.errors import DeadlineError, MeshError
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import DeadlineError, MeshError
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.units import Millis
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from broker.wire.liveness import Goodbye, WorkerHeartbeat, WorkerRegistered

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 
 CHECKSUM = "checksum"
 

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 import msgspec
 
-from broker import errors
+from broker.common import errors
 from broker.wire.base import Body, ErrorReply
 from broker.wire.facts import AnyFact
 from broker.wire.messages import AnyEvent, ReplyEnvelope, RequestEnvelope

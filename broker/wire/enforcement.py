@@ -5,7 +5,7 @@ from typing import Literal
 
 from msgspec.structs import force_setattr
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire import ids
 from broker.wire.access import KIND_NOUNS, AccessKind
 from broker.wire.api import APIRequest, endpoint

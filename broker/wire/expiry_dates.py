@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 
 ExpiringPart = Literal[
     "root certificate",

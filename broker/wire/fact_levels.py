@@ -2,7 +2,7 @@
 
 A node stops replicating at the first record whose tag it does not know, and ignores fields that it
 does not know. It therefore reports its level in heartbeats, and the primary writes nothing above
-the level of a standby (see `broker.node.standby_levels`).
+the level of a standby (see `engine.peers.standby_levels`).
 
 A release closes its level by listing the new tags under it. A tag that is not listed has
 `OPEN_LEVEL`, which no release reports, so a new record is gated without being declared.

@@ -113,7 +113,7 @@ RECOVERY_RULES = frozenset({ROLLBACK_RULE, RECOVERED_RULE})
 """
 GAP_RULE = "gap"
 GAP_RULES = RECOVERY_RULES | {GAP_RULE}
-"""Values of `MergeConflict.rule` for a gap; see `broker.node.gaps`."""
+"""Values of `MergeConflict.rule` for a gap; see `engine.peers.gaps`."""
 GAP_ACTOR = "gap-check"
 """The actor of the rows that open a gap, record its evidence, or close it automatically."""
 RESTORED_SERVICE_RULE = "restored-service"

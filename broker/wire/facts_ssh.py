@@ -52,7 +52,7 @@ class SSHRevoked(JournalRecord, frozen=True, tag="ssh.revoked"):
 class SSHLabelRevoked(JournalRecord, frozen=True, tag="ssh.label_revoked"):
     """Every user certificate signed for a label so far was revoked, whether recorded or not.
 
-    See `broker.pki.ssh_identities` for `last_serial`. `recovered` is set if this record repeats one
+    See `rules.pki.ssh_identities` for `last_serial`. `recovered` is set if this record repeats one
     that the journal had lost.
     """
 

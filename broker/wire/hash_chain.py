@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 import msgspec
 
-from broker.errors import MalformedMessageError, UnknownKindError
-from broker.units import UnixSeconds
+from broker.common.errors import MalformedMessageError, UnknownKindError
+from broker.common.units import UnixSeconds
 from broker.wire.audit import AuditLogEntry
 from broker.wire.codec import decode_journal_record
 

@@ -5,14 +5,14 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker import units
-from broker.text import TEXT_LENGTH_MAX
+from broker.common import units
+from broker.common.text import TEXT_LENGTH_MAX
 
 RequestId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 """A random ID. A retry reuses it and gets the original reply."""
 
 Host = Annotated[str, Meta(min_length=1, max_length=253)]
-"""A member's RFC 1123 host name. Only its length is checked here; see `broker.policy.names`."""
+"""A member's RFC 1123 host name. Only its length is checked here; see `rules.policy.names`."""
 
 Text = Annotated[str, Meta(max_length=TEXT_LENGTH_MAX)]
 """Free text of bounded length, such as reasons, hints and log lines."""

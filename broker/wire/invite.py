@@ -11,8 +11,8 @@ from itertools import islice
 
 import msgspec
 
-from broker.errors import InviteMalformedError
-from broker.text import INVISIBLE_CHARS
+from broker.common.errors import InviteMalformedError
+from broker.common.text import INVISIBLE_CHARS
 from broker.wire.mesh_api import InviteTicket
 
 PREFIX = "cm1:"

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import msgspec
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 
 S = TypeVar("S", bound=msgspec.Struct | Sequence[msgspec.Struct])
 

@@ -5,7 +5,7 @@ account) supplies a name, and both are recorded: `alice (as root)`. Without a na
 (as root)`, which is rejected if the policy requires operators.
 """
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 
 OPERATOR_HEADER = "X-Certmesh-Operator"
 """Carries the operator name on the local socket. Trusted only from shared accounts."""

@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from broker.errors import PolicyRefusedError
+from broker.common.errors import PolicyRefusedError
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply, with_schema_name
 from broker.wire.hostname import is_dns_name

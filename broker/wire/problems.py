@@ -10,7 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from broker.text import TEXT_LENGTH_MAX, truncate
+from broker.common.text import TEXT_LENGTH_MAX, truncate
 from broker.wire import ids
 from broker.wire.base import Body, with_schema_name
 

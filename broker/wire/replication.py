@@ -22,7 +22,7 @@ PAGE_BYTES_MAX = 524_288
 message."""
 
 MachineKeyProof = Annotated[bytes, Meta(max_length=64)]
-"""A signature over a request, by a key holder's machine key. See `broker.pki.machine_key`."""
+"""A signature over a request, by a key holder's machine key. See `rules.pki.machine_key`."""
 PageBytes = Annotated[bytes, Meta(max_length=786_432)]
 
 

@@ -12,7 +12,7 @@ KIT_LENGTH_MAX = 4096
 KitText = Annotated[str, Meta(max_length=KIT_LENGTH_MAX)]
 """The recovery secret, or the text of the recovery kit."""
 SealedRootKey = Annotated[bytes, Meta(max_length=1024)]
-"""See `broker.pki.shared_root_key`."""
+"""See `rules.pki.shared_root_key`."""
 RootKeySharing = Literal["", "shared", "undecided", "declined", "no-kit"]
 """Whether every key holder has the root key. Empty from a plain member or an older release.
 

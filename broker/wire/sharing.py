@@ -1,4 +1,4 @@
-"""Messages about the settings that all key holders share. See `broker.settings.shared`."""
+"""Messages about the settings that all key holders share. See `common.settings.shared`."""
 
 from typing import Annotated
 

@@ -7,7 +7,7 @@ in the middle has a different key or CA, and so produces different words.
 import hashlib
 from collections.abc import Sequence
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 
 WORD_BYTES = 2
 

@@ -15,14 +15,14 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from broker.certfiles.describe import Description
-from broker.cli.commands.certificates.login import LoginEnabled, LoginSetup
-from broker.cli.commands.certificates.trust_check import TrustCheckResult
-from broker.cli.commands.monitoring import dashboard
-from broker.cli.commands.node.config_share import SharingResult
-from broker.cli.commands.recovery.backup_schedule import ScheduleResult
+from broker.cli.commands import dashboard
+from broker.cli.commands.backup.schedule import ScheduleResult
+from broker.cli.commands.config.share import SharingResult
+from broker.cli.commands.login.command import LoginEnabled, LoginSetup
+from broker.cli.commands.trust.check import TrustCheckResult
 from broker.cli.node.service_dns import DNSNote
-from broker.units import UnixSeconds
+from broker.common.certfiles.describe import Description
+from broker.common.units import UnixSeconds
 from broker.wire import (
     acme,
     approval,

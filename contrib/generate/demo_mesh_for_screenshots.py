@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 
-from broker.demo.steps.join import compute_totp_code
-from broker.runtime.exit_codes import Exit
+from broker.cli.demo.steps.join import compute_totp_code
+from broker.common.runtime.exit_codes import Exit
 from tests.support.mesh.fake_hosts import CommandResult, FakeHosts, create_fake_hosts
 from tests.support.polling import eventually
 

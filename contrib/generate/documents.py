@@ -13,12 +13,12 @@ from typing import get_args
 
 from broker.cli import cached_completion
 from broker.cli.cached_help import GENERATED_DIR, WIDTHS
-from broker.display import vocabulary
-from broker.election.inputs import ElectionTiming, LastPrimaryContact
-from broker.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
-from broker.handlers import HANDLERS
-from broker.settings.sections import FailoverSettings
-from broker.units import Millis
+from broker.common.display import vocabulary
+from broker.common.settings.sections import FailoverSettings
+from broker.common.units import Millis
+from broker.server.handlers import HANDLERS
+from broker.server.rules.election.inputs import ElectionTiming, LastPrimaryContact
+from broker.server.rules.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
 from broker.wire.facts import AnyFact
 from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyRequest
@@ -45,7 +45,7 @@ GENERATED_PAGES = (
         for name in ("commands", "errors", "problems", "settings", "http", "states")
     ),
     DOCS / "contributing" / "phases.md",
-    ROOT / "tests" / "wire" / "messages.md",
+    ROOT / "tests" / "broker" / "wire" / "messages.md",
     ROOT / "tests" / "system" / "rights" / "permissions.md",
 )
 """The pages that contain generated sections."""

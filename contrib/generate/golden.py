@@ -26,7 +26,7 @@ from tests.support.sample_messages import (
     make_sample_message,
 )
 
-GOLDEN = Path(__file__).parents[2] / "tests/wire/golden.json"
+GOLDEN = Path(__file__).parents[2] / "tests/broker/wire/golden.json"
 REQUEST_ID = bytes(range(16))
 BODIES: tuple[type[msgspec.Struct], ...] = (roster.SignedTrustBundle, roster.TrustBundleContents)
 

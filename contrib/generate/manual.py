@@ -14,8 +14,8 @@ import click
 from broker.cli.help import EXAMPLES, get_command_words
 from broker.cli.options import build_global_options
 from broker.cli.root_command import COMMANDS, root
-from broker.runtime.exit_codes import Exit
-from broker.runtime.version import get_installed_version
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.version import get_installed_version
 from contrib.generate.markdown_tables import read_enum_member_docstring
 
 SECTION = "1"

@@ -9,8 +9,8 @@ from typing import Any, get_args
 
 import yaml  # installed as a dependency of schemathesis
 
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import get_default_log_level
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import get_default_log_level
 from broker.wire.facts import AnyFact
 from broker.wire.metrics import PREFIX, Metric
 from contrib.generate.markdown_tables import read_enum_member_docstring, render_markdown_table, tag

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from pathlib import Path
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from workers.console.service import build_admin_api_routes
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.shared.httpserver.health import HealthHandler

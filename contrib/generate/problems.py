@@ -1,11 +1,11 @@
 """Generate the entries of docs/reference/problems.md.
 
-A new code needs nothing here: its docstring and its rule in `broker.health.rules` make the entry.
+A new code needs nothing here: its docstring and its rule in `health.rules` make the entry.
 Only a new alert event needs a line in `EVENT_TIMING`, because no rule holds an event's delay.
 """
 
-from broker.display.duration import format_duration
-from broker.health.rules import RULES, After, Covered, Never, Rule
+from broker.common.duration import format_duration
+from broker.server.monitoring.health.rules import RULES, After, Covered, Never, Rule
 from broker.wire.problems import ProblemCode as Code
 from contrib.generate.markdown_tables import read_enum_member_docstring
 

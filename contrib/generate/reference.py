@@ -13,11 +13,11 @@ from broker.cli.node.settings_file import format_toml_value
 from broker.cli.options import build_global_options
 from broker.cli.root_command import root
 from broker.cli.terminal.exit_status import get_exit_status_for_error_code
-from broker.display.duration import Duration, format_duration_exact
-from broker.errors import map_error_codes_to_classes
-from broker.runtime.exit_codes import Exit
-from broker.settings.sections import NOTIFICATION_EVENTS, Settings
-from broker.settings.validation import SettingsSection
+from broker.common.duration import Duration, format_duration_exact
+from broker.common.errors import map_error_codes_to_classes
+from broker.common.runtime.exit_codes import Exit
+from broker.common.settings.sections import NOTIFICATION_EVENTS, Settings
+from broker.common.settings.validation import SettingsSection
 from contrib.generate.markdown_tables import (
     get_docstring_first_line,
     read_enum_member_docstring,

@@ -11,9 +11,9 @@ import msgspec
 from click.testing import CliRunner
 
 from broker.cli.root_command import root
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import resolve_node_paths
-from broker.settings.sections import Settings
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.sections import Settings
 from tests.support.cli.fake_console import running_fake_console
 from tests.support.cli.sample_views import NOW, membership
 from tests.support.small_mesh import build_console_responses

@@ -16,12 +16,12 @@ WORDING = re.compile(r"[a-z]{2} | [a-z]{2}")
 SEARCHES = frozenset({"startswith", "endswith", "find", "partition"})
 ALLOWED = {
     "broker/cli/service/unit.py": "the text of a unit file",
-    "broker/display/health.py": "the warnings of an older broker, which sends no codes",
-    "broker/display/hints.py": "the commands in a message, which it rewrites",
-    "broker/failover/reachability.py": "a protocol phrase in the probe replies of other nodes",
-    "broker/node/peer_auth.py": "the mark of a merge in stored revocations",
-    "broker/renewal/deployment_reports.py": "a mark in stored deployment reports",
-    "broker/replication/standbys.py": "a protocol phrase in the probe results of other nodes",
+    "broker/common/display/health.py": "the warnings of an older broker, which sends no codes",
+    "broker/common/display/hints.py": "the commands in a message, which it rewrites",
+    "broker/server/cluster/failover/reachability.py": "a protocol phrase in probe replies",
+    "broker/server/engine/node/peer_auth.py": "the mark of a merge in stored revocations",
+    "broker/server/holders/renewal/deployment_reports.py": "a mark in stored deployment reports",
+    "broker/server/cluster/replication/standbys.py": "a protocol phrase in probe results",
     "broker/wire/codec.py": "the errors of msgspec",
     "workers/notify/mail.py": "the errors of the standard library",
     "workers/shared/peers/transport.py": "the errors of OpenSSL and urllib3",

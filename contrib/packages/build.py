@@ -5,7 +5,7 @@ import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from broker.runtime.version import get_installed_version
+from broker.common.runtime.version import get_installed_version
 from contrib.packages import formats, tree
 from contrib.packages.targets import TARGETS, BuildError
 

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from broker.runtime.version import get_installed_version
+from broker.common.runtime.version import get_installed_version
 from contrib.packages import build, repository, runtime, signing
 from contrib.packages.targets import CHECKOUT, TARGETS, BuildError
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from broker.runtime.version import DISTRIBUTION
+from broker.common.runtime.version import DISTRIBUTION
 from contrib.packages import elf, licenses, targets, tools
 from contrib.packages.targets import PREFIX, SITE_PACKAGES, STDLIB, BuildError, Target
 

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from broker.runtime import bundle
+from broker.common.runtime import bundle
 from contrib.generate.manual import render_man_pages
 from contrib.packages import manual, runtime, targets
 from contrib.packages.targets import CHECKOUT, PREFIX, SITE_PACKAGES, Target

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from datetime import date
 
-from broker.runtime import openssl_support
+from broker.common.runtime import openssl_support
 from contrib.packages.targets import BuildError
 
 SQLITE_MIN = (3, 51, 3)
@@ -18,7 +18,7 @@ def choose_openssl_series(today: date) -> str:
             return series.name
     raise BuildError(
         f"no known OpenSSL series has long-term support on {today}; add the current one and its "
-        "end date to SERIES in broker/runtime/openssl_support.py"
+        "end date to SERIES in broker/common/runtime/openssl_support.py"
     )
 
 

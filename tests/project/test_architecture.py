@@ -10,7 +10,7 @@ from typing import get_args
 
 import pytest
 
-from broker.subsystems import Subsystems
+from broker.server.subsystems import Subsystems
 from broker.wire.ids import Service
 from broker.wire.messages import AnyRequest
 from tests.support.allowed import ALLOWED
@@ -187,9 +187,9 @@ def test_catch_all_except_appears_only_in_allowed_modules() -> None:
 
 
 CATCH_ALL_ALLOWED = {
-    "broker/runtime/main.py": "the entry point of every process",
+    "broker/common/runtime/main.py": "the entry point of every process",
     "broker/cli/root_command.py": "the entry point of the CLI",
-    "broker/core/background.py": "a thread passes the exception to the main loop",
+    "broker/server/engine/core/background.py": "a thread passes the exception to the main loop",
     "workers/shared/peers/threaded_calls.py": "a thread passes the exception to the main loop",
     "workers/failover/mdns_thread.py": "a thread: bad mDNS records can make zeroconf raise",
     "workers/shared/supervisord/child.py": "a forked child must never return to its parent's code",
@@ -254,7 +254,7 @@ def _iter_imported_names(path: Path) -> Iterator[str]:
 
 @pytest.mark.long
 def test_tests_import_only_support_and_their_own_suite() -> None:
-    """A suite is a directory such as tests/cli or tests/broker/pki, with its subdirectories."""
+    """A suite is a directory such as tests/broker/cli, with its subdirectories."""
     violations = []
     for path in TESTS:
         directory = path.relative_to(ROOT).parent.parts

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.health.rules import RULES
+from broker.server.monitoring.health.rules import RULES
 from contrib.generate import problems
 from contrib.generate.documents import (
     DOCS,

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from broker.audit.trail import LOGGED_FACTS
-from broker.runtime import log_events
-from broker.runtime.log_events import DEBUG_EVENTS, ERROR_EVENTS, WARNING_EVENTS, EventName
+from broker.common.runtime import log_events
+from broker.common.runtime.log_events import DEBUG_EVENTS, ERROR_EVENTS, WARNING_EVENTS, EventName
+from broker.server.cluster.audit.trail import LOGGED_FACTS
 from broker.wire.enrollment import CreateInvite, InviteView
 from broker.wire.ids import Service
 from contrib.generate.markdown_tables import read_enum_member_docstring, tag

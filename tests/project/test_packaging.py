@@ -36,7 +36,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_wheel_contains_both_packages_and_supervisord_conf(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
-    assert "broker/runtime/supervisord.conf" in names
+    assert "broker/common/runtime/supervisord.conf" in names
     shipped = {
         str(path.relative_to(ROOT))
         for package in ("broker", "workers")

@@ -3,7 +3,7 @@
 It is derived from the broker's handlers.
 """
 
-from broker.handlers import HANDLERS
+from broker.server.handlers import HANDLERS
 from broker.wire.ids import Service
 
 ALLOWED = {

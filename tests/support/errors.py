@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.reasons import Reason
 
 

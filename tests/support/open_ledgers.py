@@ -8,7 +8,7 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from broker.ledger.ledger import Ledger
+from broker.server.ledger.ledger import Ledger
 
 _tests: list[list[Ledger]] = []
 

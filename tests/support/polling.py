@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 
 T = TypeVar("T")
 TIME_SCALE = float(os.environ.get("TEST_TIME_SCALE", "1"))

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from broker.settings.hooks import RELOAD_EVENTS
-from broker.units import UnixSeconds
+from broker.common.settings.hooks import RELOAD_EVENTS
+from broker.common.units import UnixSeconds
 from broker.wire.approval import ApprovalListView, JoinApprovalRequest
 from broker.wire.audit import (
     AuditLogEntry,

@@ -16,9 +16,13 @@ from typing import Any, Self, TypeVar
 import zmq
 
 from broker.client.protocol import RESEND_INTERVAL_MS
-from broker.errors import ErrorCode, MeshError
-from broker.runtime.paths import Paths
-from broker.runtime.sockets import bind_control_router, bind_event_publisher, bind_request_router
+from broker.common.errors import ErrorCode, MeshError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.sockets import (
+    bind_control_router,
+    bind_event_publisher,
+    bind_request_router,
+)
 from broker.wire.base import Ack, ErrorReply, Reply, Request
 from broker.wire.codec import convert_error_to_reply, decode_request_envelope, encode
 from broker.wire.dashboard import CheckDashboardSession

@@ -13,8 +13,8 @@ import click
 
 from broker.cli.options import build_global_options
 from broker.cli.root_command import root
-from broker.display.policy_text import parse_policy_patch
-from broker.errors import MeshError
+from broker.common.display.policy_text import parse_policy_patch
+from broker.common.errors import MeshError
 
 ROOT = Path(__file__).parents[2]
 PLACEHOLDER = "NAME"

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.documented_commands import DocumentedCommand
 from tests.support.polling import eventually
 

@@ -3,11 +3,11 @@
 import asyncio
 import sys
 
-from broker.runtime.logs import setup_logs
-from broker.runtime.main import has_once_flag, run_process
-from broker.runtime.paths import Paths
-from broker.runtime.privileges import RequiredPrivileges
-from broker.settings.sections import Settings
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.main import has_once_flag, run_process
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.privileges import RequiredPrivileges
+from broker.common.settings.sections import Settings
 from broker.wire.events import CertificateChanged, RoleChanged
 from broker.wire.ids import Service
 from workers.acme import provider_watch

@@ -6,8 +6,8 @@ from typing import Any
 
 import msgspec
 
-from broker.errors import AlreadyEnrolledError, MalformedMessageError, MeshError
-from broker.text import replace_unprintable
+from broker.common.errors import AlreadyEnrolledError, MalformedMessageError, MeshError
+from broker.common.text import replace_unprintable
 from broker.wire import acme
 from workers.acme.authentication import JWSVerifier, VerifiedJWS, require_valid_account
 from workers.acme.logic import jws, resources

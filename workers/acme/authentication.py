@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from broker.wire.acme import ACMEAccount, ACMERequestSigner, FindACMEAccount
 from workers.acme.logic import jws, problems
 from workers.acme.logic.nonces import NonceStore

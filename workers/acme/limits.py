@@ -3,7 +3,7 @@
 An order takes nine requests on one connection, each with a signature to verify.
 """
 
-from broker.settings.sections import ListenSettings
+from broker.common.settings.sections import ListenSettings
 from workers.shared.httpserver.limits import HTTPServerLimits, cap_connections_to_fd_limit
 
 ARRIVALS_BURST, ARRIVALS_EVERY_MS = 128, 50

@@ -5,9 +5,9 @@ from typing import cast
 
 import msgspec
 
-from broker.clock import wall_clock_s
-from broker.display.formatting import format_rfc3339
-from broker.errors import AlreadyEnrolledError, ConflictError, NotFoundError, RevokedError
+from broker.common.clock import wall_clock_s
+from broker.common.display.formatting import format_rfc3339
+from broker.common.errors import AlreadyEnrolledError, ConflictError, NotFoundError, RevokedError
 from broker.wire import acme as wire
 from broker.wire.base import Ack
 from broker.wire.challenges import ChallengeKind, get_challenge_types_for_name

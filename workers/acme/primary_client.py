@@ -8,8 +8,8 @@ or certificate, and at worst leaves an unused order.
 import asyncio
 from typing import TypeVar
 
-from broker import errors
-from broker.clock import boottime_ms
+from broker.common import errors
+from broker.common.clock import boottime_ms
 from broker.wire.acme import ACMERelayBody, ACMERequest, RelayedACMEReply
 from broker.wire.base import Reply
 from broker.wire.node import GetNode, NodeView

@@ -3,9 +3,9 @@
 import asyncio
 from contextlib import suppress
 
-from broker.errors import MeshError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import OutboundSettings
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import OutboundSettings
 from broker.wire.base import Ack
 from broker.wire.login import GetLogin, LoginView, ReportProvider
 from workers.shared.httpserver.routes import BrokerRequester

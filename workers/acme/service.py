@@ -9,12 +9,12 @@ import msgspec
 from aiohttp import web
 from cryptography import x509
 
-from broker.certfiles.x509_fields import get_sans
-from broker.clock import boottime_ms
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.certfiles.x509_fields import get_sans
+from broker.common.clock import boottime_ms
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.acme import ACMEAccountRequirements, GetACMERequirements
 from broker.wire.base import Body
 from broker.wire.node import NodeEndpoint

@@ -3,12 +3,12 @@
 import os
 import sys
 
-from broker.runtime.exit_codes import Exit
-from broker.runtime.logs import setup_logs
-from broker.runtime.main import has_once_flag, run_process
-from broker.runtime.paths import Paths
-from broker.runtime.privileges import RequiredPrivileges
-from broker.settings.sections import Settings
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.main import has_once_flag, run_process
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.privileges import RequiredPrivileges
+from broker.common.settings.sections import Settings
 from workers.approval.decider_factory import extract_decider_option, make_approval_decider
 from workers.approval.loop import ApprovalLoop
 from workers.shared.loop import run_worker_loop

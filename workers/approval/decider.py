@@ -6,10 +6,10 @@ take the request. Any exception counts as a denial.
 
 from typing import TYPE_CHECKING, Protocol
 
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire.work import ApprovalResult, RequestApproval
-from workers.approval.logic import AUTO_DENY_REASON, make_denial, make_leave_pending_result
+from workers.approval.prompt_rules import AUTO_DENY_REASON, make_denial, make_leave_pending_result
 
 if TYPE_CHECKING:
     from workers.shared.peers.threaded_calls import Waiter

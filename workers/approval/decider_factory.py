@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
-from broker.errors import MalformedMessageError, SettingsError
-from broker.runtime.paths import Paths
-from broker.settings.sections import NO_PROXY, ApprovalSettings, OutboundSettings
+from broker.common.errors import MalformedMessageError, SettingsError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import NO_PROXY, ApprovalSettings, OutboundSettings
 from broker.wire.operator_names import format_operator
 from workers.approval.decider import ApprovalDecider, DenyAllDecider, LeavePendingDecider
 from workers.approval.prompt import PromptDecider

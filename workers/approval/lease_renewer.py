@@ -1,8 +1,8 @@
 """Keep the work lease on a join request alive while waiting for the approval decision."""
 
-from broker.clock import boottime_ms
-from broker.errors import LeaseLostError, MeshError
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import LeaseLostError, MeshError
+from broker.common.units import Millis
 from broker.wire.base import Ack
 from broker.wire.work import ExtendLease, Lease
 from workers.shared.loop import WorkerContext

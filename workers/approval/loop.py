@@ -4,15 +4,15 @@ The broker has already verified the request's credential, and holds no lock whil
 pending. If a worker dies, its lease expires and another worker gets the request.
 """
 
-from broker.errors import ForbiddenError, LeaseLostError, NoMeshError, NotPrimaryError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log, log_crash
+from broker.common.errors import ForbiddenError, LeaseLostError, NoMeshError, NotPrimaryError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log, log_crash
 from broker.wire import work as wire
 from broker.wire.approval import ApprovalListView, ListApprovals
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
-from workers.approval import logic
+from workers.approval import prompt_rules
 from workers.approval.decider import ApprovalDecider
 from workers.approval.lease_renewer import LeaseRenewer
 from workers.shared.loop import IterationResult, WorkerContext
@@ -84,7 +84,7 @@ class ApprovalLoop:
             raise
         except Exception as error:  # noqa: BLE001 (any decider failure is a denial)
             log_crash(error)
-            decision = logic.make_denial_for_decider_exception(error)
+            decision = prompt_rules.make_denial_for_decider_exception(error)
             log(EventName.DECIDER_CRASHED, host=item.host, reason=decision.reason)
             return decision
 
@@ -120,4 +120,4 @@ class ApprovalLoop:
             return ""
         except (NoMeshError, NotPrimaryError):
             return "idle (only the primary handles approvals)"
-        return logic.describe_pending_count(len(view.approvals))
+        return prompt_rules.describe_pending_count(len(view.approvals))

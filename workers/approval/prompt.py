@@ -3,13 +3,13 @@
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.clock import boottime_ms
-from broker.display.duration import Duration
-from broker.errors import LeaseLostError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.clock import boottime_ms
+from broker.common.duration import Duration
+from broker.common.errors import LeaseLostError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire.work import ApprovalResult, RequestApproval
-from workers.approval import logic
+from workers.approval import prompt_rules
 from workers.approval.terminal import Terminal, TerminalGoneError
 
 if TYPE_CHECKING:
@@ -41,15 +41,15 @@ class PromptDecider:
                 EventName.APPROVAL_DENIED,
                 level="warning",
                 host=item.host,
-                reason=logic.AUTO_DENY_REASON,
+                reason=prompt_rules.AUTO_DENY_REASON,
             )
-            return logic.make_denial(logic.AUTO_DENY_REASON)
+            return prompt_rules.make_denial(prompt_rules.AUTO_DENY_REASON)
         with terminal:
             try:
                 self._show_prompt(terminal, item)
                 return self._wait_for_answer(terminal, waiter, item.method)
             except TerminalGoneError:
-                return logic.make_denial(
+                return prompt_rules.make_denial(
                     "the terminal was closed before the operator answered", self._operator
                 )
             except LeaseLostError:
@@ -57,11 +57,13 @@ class PromptDecider:
                 raise
 
     def _show_prompt(self, terminal: Terminal, item: RequestApproval) -> None:
-        terminal.write(logic.describe_join_request(item))
+        terminal.write(prompt_rules.describe_join_request(item))
         # Input typed before the request was displayed must not count as the answer.
         terminal.discard_input()
         terminal.write(
-            logic.format_approval_prompt(item.host, self._timeout.s, has_words=bool(item.words))
+            prompt_rules.format_approval_prompt(
+                item.host, self._timeout.s, has_words=bool(item.words)
+            )
         )
 
     def _wait_for_answer(
@@ -74,12 +76,12 @@ class PromptDecider:
                 return None
             waiter.wait(left_ms, terminal.fileno())
             line = terminal.read_line()
-            answer = None if line is None else logic.parse_yes_no(line)
+            answer = None if line is None else prompt_rules.parse_yes_no(line)
             if answer:
-                return logic.make_approval(self._operator, method)
+                return prompt_rules.make_approval(self._operator, method)
             if answer is False:
-                return logic.make_denial("denied by the operator", self._operator)
+                return prompt_rules.make_denial("denied by the operator", self._operator)
             if line is not None:
                 terminal.write("Please type yes or no: ")
         terminal.write("\nNo answer: denied.\n")
-        return logic.make_denial(f"no answer within {self._timeout.s} s")
+        return prompt_rules.make_denial(f"no answer within {self._timeout.s} s")

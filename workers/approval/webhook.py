@@ -7,18 +7,23 @@ from collections.abc import Callable
 import msgspec
 import requests
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MalformedMessageError, MeshError, PeerUnreachableError, SettingsError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.runtime.secret_file import read_secret_file
-from broker.settings.sections import NO_PROXY, ApprovalSettings, OutboundSettings
-from broker.units import compute_backoff_ms
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import (
+    MalformedMessageError,
+    MeshError,
+    PeerUnreachableError,
+    SettingsError,
+)
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.secret_file import read_secret_file
+from broker.common.settings.sections import NO_PROXY, ApprovalSettings, OutboundSettings
+from broker.common.units import compute_backoff_ms
 from broker.wire.base import RedactedRepr
 from broker.wire.work import ApprovalResult, RequestApproval
 from workers.approval import webhook_protocol
-from workers.approval.logic import make_leave_pending_result
+from workers.approval.prompt_rules import make_leave_pending_result
 from workers.shared.peers import external_post, threaded_calls
 from workers.shared.peers.abortable_sockets import OpenSockets
 

@@ -16,11 +16,11 @@ from typing import Literal
 
 import msgspec
 
-from broker.errors import MalformedMessageError
-from broker.units import UnixSeconds
+from broker.common.errors import MalformedMessageError
+from broker.common.units import UnixSeconds
 from broker.wire.operator_names import validate_operator_name
 from broker.wire.work import ApprovalResult, RequestApproval
-from workers.approval import logic
+from workers.approval import prompt_rules
 
 TIMESTAMP_HEADER = "X-Certmesh-Timestamp"
 SIGNATURE_HEADER = "X-Certmesh-Signature"
@@ -124,7 +124,7 @@ def verify_and_parse_response(
     response is invalid. It counts as neither approval nor denial.
     """
     if status == ACCEPTED:
-        return logic.make_leave_pending_result()
+        return prompt_rules.make_leave_pending_result()
     if status in RETRYABLE_STATUSES:
         raise RetryableWebhookError(f"status {status}")
     if status != OK:
@@ -141,8 +141,8 @@ def verify_and_parse_response(
 
 def _convert_to_approval_result(answer: WebhookResponseBody) -> ApprovalResult:
     if answer.decision == "defer":
-        return logic.make_leave_pending_result()
+        return prompt_rules.make_leave_pending_result()
     operator = f"{validate_operator_name(answer.operator)} (by webhook)"
     if answer.decision == "approve":
-        return logic.make_approval(operator, answer.method)
-    return logic.make_denial(logic.sanitize_text(answer.reason, 1000), operator)
+        return prompt_rules.make_approval(operator, answer.method)
+    return prompt_rules.make_denial(prompt_rules.sanitize_text(answer.reason, 1000), operator)

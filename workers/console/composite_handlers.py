@@ -6,21 +6,21 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from broker.errors import ForbiddenError, NotFoundError
-from broker.runtime.paths import Paths
-from broker.settings.hooks import (
+from broker.common.errors import ForbiddenError, NotFoundError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.hooks import (
     HOOK_FILE_TIMEOUT_MS,
     STAGES,
     list_hook_executables,
     list_non_executable_hooks,
 )
-from broker.settings.loading import load_settings
-from broker.settings.sections import Settings
+from broker.common.settings.loading import load_settings
+from broker.common.settings.sections import Settings
 from broker.wire import console_api as wire
 from broker.wire.enrollment import InviteView
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.renewal import StartHookTest
-from workers.console import logic
+from workers.console import api_rules
 from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -61,12 +61,14 @@ class LocalNodeAPIHandler:
                 hint="create a single-use invite for each host instead",
             )
         ttl_s = self._settings.enrollment.invite_ttl.s
-        broker_request = logic.build_invite_request(body, secret, request.caller.operator, ttl_s)
+        broker_request = api_rules.build_invite_request(
+            body, secret, request.caller.operator, ttl_s
+        )
         view = await broker.ask(
             validate_request(broker_request), InviteView, request_id=request.request_id
         )
         idempotency.check_secret_matches_stored_hash(view.invite_id, broker_request.secret_hash)
-        response = make_json_response(logic.build_invite_with_secret(view, secret))
+        response = make_json_response(api_rules.build_invite_with_secret(view, secret))
         return HTTPResponse(response.body, CREATED)
 
     async def certificate(self, _request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
@@ -75,7 +77,7 @@ class LocalNodeAPIHandler:
         live = self._paths.certificates / status.node.host / "live"
         files = {name: str(live / f"{name}.pem") for name in CERTIFICATE_FILES}
         return make_json_response(
-            logic.build_certificate_view(status, files if live.exists() else {})
+            api_rules.build_certificate_view(status, files if live.exists() else {})
         )
 
     async def hooks(self, _request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
@@ -111,7 +113,9 @@ class LocalNodeAPIHandler:
 
 def load_hooks(paths: Paths) -> wire.HooksView:
     """Reread the settings and `hooks.d` and return this node's hooks."""
-    lines = tuple(logic.build_hook_list_entry(hook) for hook in load_settings(paths.settings).hook)
+    lines = tuple(
+        api_rules.build_hook_list_entry(hook) for hook in load_settings(paths.settings).hook
+    )
     idle = tuple(
         wire.IgnoredHookFile(name, reason) for name, reason in list_non_executable_hooks(paths.home)
     )
@@ -121,7 +125,7 @@ def load_hooks(paths: Paths) -> wire.HooksView:
 def read_recent_hook_runs(paths: Paths, name: str, limit: int) -> wire.HookRunsView:
     """Return the most recent hook runs, filtered by `name` unless it is empty."""
     return wire.HookRunsView(
-        logic.parse_hook_runs(_read_last_lines(paths.hook_log_file), name, limit)
+        api_rules.parse_hook_runs(_read_last_lines(paths.hook_log_file), name, limit)
     )
 
 

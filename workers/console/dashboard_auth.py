@@ -17,9 +17,9 @@ from ipaddress import ip_address
 
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms
-from broker.errors import BadCredentialError, ForbiddenError, MeshError, SettingsError
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import BadCredentialError, ForbiddenError, MeshError, SettingsError
+from broker.common.units import Millis
 from broker.wire.base import Ack
 from broker.wire.dashboard import (
     AuthenticateDashboardCertificate,

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 from aiohttp import hdrs, web
 
-from broker.clock import boottime_ms
-from broker.errors import ErrorCode, MeshError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.throttle import PerKeyIntervalThrottle
+from broker.common.clock import boottime_ms
+from broker.common.errors import ErrorCode, MeshError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.throttle import PerKeyIntervalThrottle
 from workers.console.dashboard_auth import DashboardAuthenticator, check_loopback_address
 from workers.console.listen import start_http_server_on_port
 from workers.console.unreplicated import WarningDispatcher

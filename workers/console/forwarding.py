@@ -9,11 +9,11 @@ import asyncio
 import contextlib
 from typing import TypeVar
 
-from broker import errors
 from broker.client import protocol
-from broker.clock import boottime_ms
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
+from broker.common import errors
+from broker.common.clock import boottime_ms
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
 from broker.wire import codec
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, Body, Reply, Request

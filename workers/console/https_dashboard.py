@@ -10,12 +10,12 @@ import ssl
 
 from cryptography import x509
 
-from broker.clock import boottime_ms
-from broker.errors import ConflictError
-from broker.host.addresses import detect_addresses
-from broker.runtime.paths import Paths
-from broker.settings import advertised_addresses
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import ConflictError
+from broker.common.host.addresses import detect_addresses
+from broker.common.runtime.paths import Paths
+from broker.common.settings import advertised_addresses
+from broker.common.settings.sections import Settings
 from broker.wire.console_api import DEFAULT_DASHBOARD_HTTPS_PORT
 from workers.console.dashboard_server import DashboardServer
 from workers.console.listen import start_http_server_on_port

@@ -10,8 +10,8 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 
 from broker.client import AsyncSubscription
-from broker.errors import BusyError, MeshError
-from broker.runtime.paths import Paths
+from broker.common.errors import BusyError, MeshError
+from broker.common.runtime.paths import Paths
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.events import RosterChanged
 from broker.wire.mesh_api import REPLY_JSON

@@ -2,8 +2,8 @@
 
 import ssl
 
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from workers.shared.httpserver.listener import explain_listen_error, open_tcp_listener
 from workers.shared.httpserver.server import HTTPServer
 

@@ -1,8 +1,8 @@
 """API routes that enable sign-in and list people."""
 
-from broker.errors import ConflictError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import OutboundSettings
+from broker.common.errors import ConflictError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import OutboundSettings
 from broker.wire import login as wire
 from broker.wire.problems import list_texts
 from workers.shared.httpserver import routes

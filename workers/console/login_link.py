@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
 from workers.console.sessions import LINK_TTL_MS, SessionStore
 from workers.shared.httpserver.routes import (

@@ -7,9 +7,9 @@ On loopback the `Host` header must name this machine, which prevents DNS rebindi
 import asyncio
 from ipaddress import ip_address
 
-from broker.clock import boottime_ms
-from broker.errors import MeshError
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError
+from broker.common.units import Millis
 from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView
 from workers.console.dashboard_auth import require_localhost_host_header
 from workers.console.listen import start_http_server_on_port

@@ -21,7 +21,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
-from broker.runtime.version import get_installed_version
+from broker.common.runtime.version import get_installed_version
 from broker.wire.codec import WIRE_VERSION
 from broker.wire.metrics import HostMetrics, Metric, MetricSample, MetricsView
 

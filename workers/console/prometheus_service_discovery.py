@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from broker.settings.sections import ListenSettings
+from broker.common.settings.sections import ListenSettings
 from broker.wire.console_api import PrometheusTargetGroup
 from broker.wire.node import MemberListEntry
 from broker.wire.roster import ListMembers, MembersView

@@ -12,20 +12,20 @@ import os
 import secrets
 from typing import TYPE_CHECKING
 
-from broker.clock import boottime_ms
-from broker.errors import MeshError, UnavailableError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError, UnavailableError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.console_api import OpenDashboardSessionBody
 from broker.wire.dashboard import ReportDashboardSessions
+from workers.console.api_rules import require_node_user_or_root
 from workers.console.composite_handlers import LocalNodeAPIHandler
 from workers.console.dashboard_server import DashboardServer
 from workers.console.forwarding import ForwardingClient
 from workers.console.journal_event_stream import EventStreamHandler
-from workers.console.logic import require_node_user_or_root
 from workers.console.login import build_login_routes
 from workers.console.login_link import LoginLinkHandler, OpenDashboard
 from workers.console.metrics import MetricsServer

@@ -3,8 +3,8 @@
 from contextlib import closing
 from urllib.parse import quote
 
-from broker.errors import ConflictError, NotFoundError
-from broker.runtime.paths import Paths
+from broker.common.errors import ConflictError, NotFoundError
+from broker.common.runtime.paths import Paths
 from broker.wire import guests as wire
 from broker.wire.node import GetNode, NodeView
 from workers.shared.httpserver import routes

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.errors import BadCredentialError
-from broker.units import Millis, UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.errors import BadCredentialError
+from broker.common.units import Millis, UnixSeconds
 from broker.wire.base import RedactedRepr
 from broker.wire.dashboard import DashboardSession
 from broker.wire.ids import Scope

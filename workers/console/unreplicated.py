@@ -1,6 +1,6 @@
 """Report an operator's change that no standby has stored.
 
-The broker judges; see `broker.replication.changes`. The warning goes into a response header, which
+The broker judges; see `cluster.replication.changes`. The warning goes into a response header, which
 the CLI prints, and stays on the dashboard's pages until a standby has caught up.
 """
 
@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from msgspec.structs import replace
 from typing_extensions import override
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.base import Request
 from broker.wire.forwarding import CheckReplication, ReplicationVerdict
 from broker.wire.problems import WARNING_HEADER, ProblemCode

@@ -2,7 +2,7 @@
 
 import sys
 
-from broker.runtime.main import run_process
+from broker.common.runtime.main import run_process
 from workers.enroll.stdio import enroll
 
 

@@ -15,14 +15,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from broker.errors import MeshError, PeerUnreachableError, PinMismatchError
-from broker.host.remote_clock import RemoteTime, fetch_remote_time
+from broker.common.errors import MeshError, PeerUnreachableError, PinMismatchError
+from broker.common.host.remote_clock import RemoteTime, fetch_remote_time
 from broker.wire.enrollment import JoinAnswer, PublicMeshInfoReply
 from broker.wire.mesh_api import JoinBody
 from broker.wire.node import NodeEndpoint
 from workers.enroll.ca_verifier import PATH as BUNDLE_PATH
 from workers.enroll.ca_verifier import KeyHolderVerifier
-from workers.enroll.logic import MESH_PORT, JoinTarget
+from workers.enroll.join_rules import MESH_PORT, JoinTarget
 from workers.shared.peers.session import (
     PinnedSession,
     RedirectToPrimaryError,

@@ -2,8 +2,8 @@
 
 import ssl
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import CALockedError, MeshError, PeerUnreachableError
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import CALockedError, MeshError, PeerUnreachableError
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
 from broker.wire.roster import TrustBundleContents

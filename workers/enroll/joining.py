@@ -13,14 +13,14 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker import errors
-from broker.clock import boottime_ms, wall_clock_s
-from broker.display.wordlist import load_wordlist
-from broker.runtime.exit_codes import Exit
-from broker.runtime.files import ensure_private_directory, write_atomic
-from broker.runtime.paths import Paths
-from broker.settings.advertised_addresses import choose_advertised_addresses
-from broker.settings.sections import Settings
+from broker.common import errors
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.display.wordlist import load_wordlist
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.files import ensure_private_directory, write_atomic
+from broker.common.runtime.paths import Paths
+from broker.common.settings.advertised_addresses import choose_advertised_addresses
+from broker.common.settings.sections import Settings
 from broker.wire.checksummed_json import encode_with_checksum
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.hostname import is_dns_name
@@ -28,7 +28,7 @@ from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.problems import Problem, ProblemCode, list_texts
 from broker.wire.roster import WhoAmIAnswer
 from broker.wire.verification_words import derive_verification_words
-from workers.enroll import logic
+from workers.enroll import join_rules
 from workers.enroll.ca_client import CAClient, find_ca_with_pinned_root, find_local_source_address
 from workers.enroll.ticket import TicketFile
 from workers.shared.certificates.leaf_validation import get_spki_der
@@ -71,7 +71,7 @@ class JoinAttempt:
         self._deadline_ms = 0
         self._emitted: list[dict[str, Any]] = []
 
-    def run(self, request: logic.EnrollRequest) -> int:
+    def run(self, request: join_rules.EnrollRequest) -> int:
         """Run the join and return the exit status. Raise MeshError if it fails."""
         if request.probe and not request.invite:
             return self._report_ca_root_fingerprint(request)
@@ -83,7 +83,7 @@ class JoinAttempt:
         host = _validate_host_name(
             request.host or self._settings.node.name or get_short_host_name()
         )
-        target = logic.build_join_target(request, host)
+        target = join_rules.build_join_target(request, host)
         self._deadline_ms = boottime_ms() + int(request.wait_s * 1000)
         while True:
             try:
@@ -91,14 +91,14 @@ class JoinAttempt:
             except errors.MeshError as error:
                 # An unattended host joins only once, so it must outlast a slow network or clock.
                 # A TOTP code would expire in the meantime.
-                if target.method == "totp" or not logic.is_transient_error(error):
+                if target.method == "totp" or not join_rules.is_transient_error(error):
                     raise
                 if boottime_ms() < self._deadline_ms:
                     self._emit_once({"kind": "retrying", "detail": error.detail})
-                if self._pause(max(logic.RETRY_MS, error.retry_after_ms)):
+                if self._pause(max(join_rules.RETRY_MS, error.retry_after_ms)):
                     if isinstance(error, errors.PeerUnreachableError):
                         # The local clock may be wrong, so it only explains a failure.
-                        logic.check_clock_skew_and_invite_expiry(target, wall_clock_s(), None)
+                        join_rules.check_clock_skew_and_invite_expiry(target, wall_clock_s(), None)
                     raise
 
     def _pause(self, duration_ms: int) -> bool:
@@ -112,7 +112,9 @@ class JoinAttempt:
             self._emitted.append(message)
             self._emit(message)
 
-    def _try_each_key_holder(self, target: logic.JoinTarget, request: logic.EnrollRequest) -> int:
+    def _try_each_key_holder(
+        self, target: join_rules.JoinTarget, request: join_rules.EnrollRequest
+    ) -> int:
         """Join through the first node in the invite that leads to the primary."""
         failures: list[errors.MeshError] = []
         for candidate in target.list_candidates():
@@ -121,7 +123,7 @@ class JoinAttempt:
             except errors.PinMismatchError as error:  # another mesh may have the address now
                 failures.append(error)
             except errors.MeshError as error:
-                if not logic.is_transient_error(error):
+                if not join_rules.is_transient_error(error):
                     raise
                 failures.append(error)
         # The answer of one of this mesh's nodes says more than the silence of another.
@@ -133,12 +135,12 @@ class JoinAttempt:
             ),
         )
 
-    def _join_through(self, ca: CAClient, request: logic.EnrollRequest) -> int:
+    def _join_through(self, ca: CAClient, request: join_rules.EnrollRequest) -> int:
         target, host = ca.target, ca.target.host
         self._emit_once({"kind": "fingerprint", "pin": compute_sha256_fingerprint(ca.root)})
         if request.probe:
             return Exit.OK
-        self._clock_warning = logic.check_clock_skew_and_invite_expiry(
+        self._clock_warning = join_rules.check_clock_skew_and_invite_expiry(
             target, wall_clock_s(), ca.fetch_server_time()
         )
         mesh = ca.fetch_mesh_info()
@@ -147,7 +149,7 @@ class JoinAttempt:
             self._emit({**message, "pin": target.pin})
             return Exit.OK
         ticket = self._tickets.load()
-        if not logic.is_saved_join_for_target(ticket, target):
+        if not join_rules.is_saved_join_for_target(ticket, target):
             ticket = None
         if ticket is None and target.method == "totp" and not mesh.open:
             raise errors.EnrollmentClosedError(
@@ -157,8 +159,8 @@ class JoinAttempt:
             )
         return self._request_and_install_certificate(ca, ticket)
 
-    def _report_ca_root_fingerprint(self, request: logic.EnrollRequest) -> int:
-        address, port = logic.parse_ca_url(request.url)
+    def _report_ca_root_fingerprint(self, request: join_rules.EnrollRequest) -> int:
+        address, port = join_rules.parse_ca_url(request.url)
         (url,) = build_https_urls((address,), port, "")
         self._emit(
             {
@@ -169,7 +171,7 @@ class JoinAttempt:
         return Exit.OK
 
     def _request_and_install_certificate(
-        self, ca: CAClient, ticket: logic.SavedJoinState | None
+        self, ca: CAClient, ticket: join_rules.SavedJoinState | None
     ) -> int:
         ensure_private_directory(self._paths.data)
         store = CertificateStore(
@@ -179,7 +181,7 @@ class JoinAttempt:
             return self._complete_join(ca, store, ticket.answer)
         csr = store.prepare_csr(ca.target.sans, reuse_s=0 if ticket is None else KEY_REUSE_S)
         if ticket is None:
-            ticket = logic.SavedJoinState(
+            ticket = join_rules.SavedJoinState(
                 pin=ca.target.pin,
                 host=ca.target.host,
                 method=ca.target.method,
@@ -201,47 +203,47 @@ class JoinAttempt:
         return self._complete_join(ca, store, answer)
 
     def _submit_or_poll_join_request(
-        self, ca: CAClient, ticket: logic.SavedJoinState, csr: bytes
+        self, ca: CAClient, ticket: join_rules.SavedJoinState, csr: bytes
     ) -> JoinAnswer:
         """Submit the join request, or poll its status if it was already submitted."""
         if ticket.ticket_id:
             return self._poll_join_status(ca, ticket)
         try:
             return ca.join(
-                logic.build_join_request_body(
+                join_rules.build_join_request_body(
                     ca.target, ticket, csr, self._build_advertised_endpoint(ca.target)
                 )
             )
         except errors.MeshError as error:
-            if logic.is_permanent_rejection(error):
+            if join_rules.is_permanent_rejection(error):
                 self._tickets.remove()
             raise
 
     def _wait_for_approval(
-        self, ca: CAClient, ticket: logic.SavedJoinState, answer: JoinAnswer
+        self, ca: CAClient, ticket: join_rules.SavedJoinState, answer: JoinAnswer
     ) -> JoinAnswer:
         """Poll until the certificate is issued, the time is up, or the process is stopped."""
         while answer.issued is None:
-            if self._pause(logic.clamp_poll_interval_ms(answer.retry_after_ms)):
+            if self._pause(join_rules.clamp_poll_interval_ms(answer.retry_after_ms)):
                 break
             try:
                 answer = self._poll_join_status(ca, ticket)
             except errors.MeshError as error:
                 # With a reusable invite, `run` looks for the new primary and resumes there.
-                if ca.target.pattern or not logic.is_transient_error(error):
+                if ca.target.pattern or not join_rules.is_transient_error(error):
                     raise
         return answer
 
-    def _poll_join_status(self, ca: CAClient, ticket: logic.SavedJoinState) -> JoinAnswer:
+    def _poll_join_status(self, ca: CAClient, ticket: join_rules.SavedJoinState) -> JoinAnswer:
         try:
             return ca.poll(ticket.ticket_id, ticket.secret)
         except errors.MeshError as error:
-            if logic.does_error_invalidate_join_ticket(error):
+            if join_rules.does_error_invalidate_join_ticket(error):
                 self._tickets.remove()
             raise
 
     def _emit_pending_approval_message(
-        self, ticket: logic.SavedJoinState, csr: bytes, answer: JoinAnswer
+        self, ticket: join_rules.SavedJoinState, csr: bytes, answer: JoinAnswer
     ) -> None:
         spki = get_spki_der(x509.load_der_x509_csr(csr))
         phrase = derive_verification_words(spki, ticket.pin, ticket.nonce, load_wordlist())
@@ -251,7 +253,7 @@ class JoinAttempt:
                 **message,
                 "words": phrase,
                 **({"approval_reason": answer.approval_reason} if answer.approval_reason else {}),
-                "retry_after_ms": logic.clamp_poll_interval_ms(answer.retry_after_ms),
+                "retry_after_ms": join_rules.clamp_poll_interval_ms(answer.retry_after_ms),
             }
         )
 
@@ -265,7 +267,9 @@ class JoinAttempt:
             )
         store.install(issued.leaf, issued.issuing, ca.root, cross=issued.cross)
         root_pem = x509.load_der_x509_certificate(ca.root).public_bytes(Encoding.PEM).decode()
-        membership = logic.build_membership(answer, ca.target, root_pem, ca.get_primary_endpoint())
+        membership = join_rules.build_membership(
+            answer, ca.target, root_pem, ca.get_primary_endpoint()
+        )
         write_atomic(self._paths.membership, encode_with_checksum(membership))
         self._tickets.remove()
         warnings = {
@@ -285,7 +289,7 @@ class JoinAttempt:
             return f"the certificate is installed, but a test connection failed: {error.detail}"
         return ""
 
-    def _build_advertised_endpoint(self, target: logic.JoinTarget) -> NodeEndpoint:
+    def _build_advertised_endpoint(self, target: join_rules.JoinTarget) -> NodeEndpoint:
         """Return the addresses and ports that this host will advertise."""
         listen = self._settings.listen
         source_addresses = tuple(filter(None, (find_local_source_address(target),)))
@@ -293,8 +297,8 @@ class JoinAttempt:
         return NodeEndpoint(
             host=target.host,
             addresses=choose_advertised_addresses(configured, listeners, source_addresses),
-            enroll_port=logic.parse_port(listen.enroll, logic.ENROLL_PORT),
-            mesh_port=logic.parse_port(listen.mesh, logic.MESH_PORT),
+            enroll_port=join_rules.parse_port(listen.enroll, join_rules.ENROLL_PORT),
+            mesh_port=join_rules.parse_port(listen.mesh, join_rules.MESH_PORT),
             server_name=target.host,
         )
 

@@ -4,7 +4,7 @@ A joining host has only the pin. That authenticates a bundle but does not show t
 so the client asks every listed key holder for a newer one. A former key holder that replays an old
 bundle would therefore have to block all of them.
 
-`broker.pki.bundle` performs the same checks for members.
+`rules.pki.bundle` performs the same checks for members.
 """
 
 from cryptography import x509
@@ -13,13 +13,13 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from broker.certfiles.x509_fields import (
+from broker.common.certfiles.x509_fields import (
     PARSE_ERRORS,
     compute_sha256_fingerprint,
     format_serial,
     get_sans,
 )
-from broker.errors import BundleRejectedError, MeshError
+from broker.common.errors import BundleRejectedError, MeshError
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents

@@ -3,9 +3,9 @@
 from collections.abc import Callable
 from typing import Any
 
-from broker.errors import NoMeshError, RevokedError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.errors import NoMeshError, RevokedError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint
 from workers.shared.membership import load_membership

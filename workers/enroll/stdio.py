@@ -6,15 +6,15 @@ from typing import Any
 
 import msgspec
 
-from broker.errors import MeshError, SettingsError, StorageError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.logs import setup_logs
-from broker.runtime.paths import Paths
-from broker.runtime.signals import StopSignal
-from broker.settings.sections import Settings
+from broker.common.errors import MeshError, SettingsError, StorageError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.signals import StopSignal
+from broker.common.settings.sections import Settings
+from workers.enroll.join_rules import get_exit_status_for_error, parse_enroll_request
 from workers.enroll.joining import JoinAttempt
 from workers.enroll.leaving import LeaveAttempt
-from workers.enroll.logic import get_exit_status_for_error, parse_enroll_request
 
 REQUEST_BYTES_MAX = 65_536
 

@@ -2,11 +2,11 @@
 
 import msgspec
 
-from broker.errors import MalformedMessageError
-from broker.runtime.files import write_atomic
-from broker.runtime.paths import Paths
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.files import write_atomic
+from broker.common.runtime.paths import Paths
 from broker.wire.json_files import decode_json
-from workers.enroll.logic import SavedJoinState
+from workers.enroll.join_rules import SavedJoinState
 
 TICKET_FILE_NAME = "ticket.json"
 

@@ -4,10 +4,10 @@ import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from broker.runtime.logs import setup_logs
-from broker.runtime.main import has_once_flag, run_process
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.main import has_once_flag, run_process
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from workers.failover.loop import FailoverLoop, compute_probe_timeout_ms
 from workers.failover.mdns_thread import MDNSThread
 from workers.shared.loop import run_worker_loop

@@ -9,18 +9,18 @@ them.
 from collections.abc import Callable, Mapping
 from functools import partial
 
-from broker.clock import boottime_ms
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire import failover_probes
 from broker.wire.base import Ack, Event
 from broker.wire.events import BundleChanged, CALockStateChanged, CertificateChanged, RoleChanged
 from broker.wire.ids import Service
 from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import Membership, NodeEndpoint
-from workers.failover import logic
+from workers.failover import probe_rules
 from workers.failover.mdns_thread import MDNSThread
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
@@ -104,8 +104,8 @@ class FailoverLoop:
         plan: failover_probes.FailoverPlan,
         hints: tuple[failover_probes.DiscoveredMDNSService, ...],
     ) -> tuple[failover_probes.PeerProbeResult, ...]:
-        body = logic.build_key_holder_probe_body(plan)
-        targets = logic.list_endpoints_to_probe(plan, hints) if body is not None else ()
+        body = probe_rules.build_key_holder_probe_body(plan)
+        targets = probe_rules.list_endpoints_to_probe(plan, hints) if body is not None else ()
         self._fanout.close_idle_sessions_except(set(targets))
         if body is None or not targets:
             return ()
@@ -114,8 +114,8 @@ class FailoverLoop:
         answers = self._fanout.call_peers_in_parallel(
             calls, waiter, compute_probe_timeout_ms(self.period_ms)
         )
-        results = logic.select_best_probe_result_per_host(
-            logic.make_probe_result(target, answer) for target, answer in answers.items()
+        results = probe_rules.select_best_probe_result_per_host(
+            probe_rules.make_probe_result(target, answer) for target, answer in answers.items()
         )
         if waiter.stopping():
             # The iteration was interrupted, so a missing response proves nothing. The next
@@ -125,7 +125,8 @@ class FailoverLoop:
         for result in results:
             self._log_probe_result(result)
         return tuple(
-            logic.mark_probe_result_if_unreachable(result, plan, answers) for result in results
+            probe_rules.mark_probe_result_if_unreachable(result, plan, answers)
+            for result in results
         )
 
     def _log_probe_result(self, result: failover_probes.PeerProbeResult) -> None:

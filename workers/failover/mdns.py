@@ -12,10 +12,10 @@ from typing import Protocol
 
 from zeroconf import ServiceBrowser, ServiceInfo, ServiceStateChange, Zeroconf
 
-from broker.host.addresses import detect_addresses, list_directly_connected_networks
-from broker.settings.sections import Discovery
+from broker.common.host.addresses import detect_addresses, list_directly_connected_networks
+from broker.common.settings.sections import Discovery
 from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
-from workers.failover.logic import parse_mdns_record
+from workers.failover.probe_rules import parse_mdns_record
 from workers.shared.mdns import open_zeroconf
 
 CHANGES_MAX = 256

@@ -11,12 +11,12 @@ import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self
 
-from broker.clock import boottime_ms
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.units import Millis, compute_backoff_ms
+from broker.common.clock import boottime_ms
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.units import Millis, compute_backoff_ms
 from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
-from workers.failover.logic import add_discovered_service
+from workers.failover.probe_rules import add_discovered_service
 
 if TYPE_CHECKING:
     from workers.failover.mdns import MDNSBackend

@@ -5,8 +5,8 @@ broker time, so both are rate limited per source. A member makes one handshake a
 request every five seconds, so the limits allow for a hundred members behind one address.
 """
 
-from broker.errors import UnavailableError
-from broker.settings.sections import ListenSettings
+from broker.common.errors import UnavailableError
+from broker.common.settings.sections import ListenSettings
 from workers.shared.httpserver.limits import HTTPServerLimits, cap_connections_to_fd_limit
 
 ARRIVALS_BURST, ARRIVALS_EVERY_MS = 128, 50

@@ -5,8 +5,8 @@ import ssl
 from collections.abc import Callable
 from typing import Any
 
-from broker.errors import NotAMemberError, UnavailableError
-from broker.units import UnixSeconds
+from broker.common.errors import NotAMemberError, UnavailableError
+from broker.common.units import UnixSeconds
 from broker.wire.hostname import COMMON_NAME_LENGTH_MAX, HOST_LENGTH_MAX
 from broker.wire.roster import AuthenticatedPeer
 from workers.shared.httpserver.connection import Connection

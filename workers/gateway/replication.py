@@ -5,7 +5,7 @@ from broker.wire import replication as wire
 from broker.wire.acme import ACMERelayBody, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.base import Ack
 from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
-from workers.gateway.logic import OCTET_STREAM, build_journal_page_response
+from workers.gateway.request_rules import OCTET_STREAM, build_journal_page_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,

@@ -20,7 +20,7 @@ from broker.wire.guests import (
     ServiceReleased,
 )
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
-from workers.gateway import logic
+from workers.gateway import request_rules
 from workers.gateway.replication import GOSSIP_BODY_BYTES, REPLICA_ROUTES, SIGNING_TIMEOUT_MS
 from workers.shared.httpserver import routes
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
@@ -50,11 +50,13 @@ TEST_PAGE = b"""<!doctype html>
 async def _serve_trust_test_page(
     _request: routes.HTTPRequest, _broker: routes.BrokerRequester
 ) -> routes.HTTPResponse:
-    return routes.HTTPResponse(TEST_PAGE, content_type=logic.HTML_TYPE, headers=logic.HTML_HEADERS)
+    return routes.HTTPResponse(
+        TEST_PAGE, content_type=request_rules.HTML_TYPE, headers=request_rules.HTML_HEADERS
+    )
 
 
 def _build_join_request(request: routes.HTTPRequest) -> wire.JoinMeshRequest:
-    body = logic.require_either_invite_or_totp(request.get_typed_body(mesh_api.JoinBody))
+    body = request_rules.require_either_invite_or_totp(request.get_typed_body(mesh_api.JoinBody))
     return wire.JoinMeshRequest(
         host=body.host,
         csr=body.csr,
@@ -73,7 +75,7 @@ def _build_join_request(request: routes.HTTPRequest) -> wire.JoinMeshRequest:
 def _build_poll_pending_join_request(request: routes.HTTPRequest) -> wire.PollPendingJoinRequest:
     return wire.PollPendingJoinRequest(
         ticket_id=request.parameters["ticket"],
-        ticket_secret=logic.require_join_ticket_bearer_secret(request),
+        ticket_secret=request_rules.require_join_ticket_bearer_secret(request),
     )
 
 
@@ -91,7 +93,7 @@ async def _serve_der_crl(
     request: routes.HTTPRequest, broker: routes.BrokerRequester
 ) -> routes.HTTPResponse:
     answer = await _trust.read(broker)
-    return logic.build_der_crl_response(answer.crl, answer.crl_number, request.etag)
+    return request_rules.build_der_crl_response(answer.crl, answer.crl_number, request.etag)
 
 
 async def _serve_pem_crls(
@@ -99,7 +101,7 @@ async def _serve_pem_crls(
 ) -> routes.HTTPResponse:
     answer = await _trust.read(broker)
     crls = (answer.crl, answer.root_crl, *answer.other_lists)
-    return logic.build_pem_crl_response(crls, answer.crl_number, request.etag)
+    return request_rules.build_pem_crl_response(crls, answer.crl_number, request.etag)
 
 
 def _build_renew_request(request: routes.HTTPRequest) -> renewal.RenewCallerCertificate:
@@ -212,7 +214,7 @@ def _build_key_holder_probe_request(request: routes.HTTPRequest) -> KeyHolderPro
 
 
 def _build_trust_bundle_request(request: routes.HTTPRequest) -> roster.GetTrustBundle:
-    term, sequence = logic.parse_client_trust_bundle_version(request)
+    term, sequence = request_rules.parse_client_trust_bundle_version(request)
     return roster.GetTrustBundle(after=sequence, after_term=term, peer=request.caller.peer)
 
 
@@ -256,7 +258,7 @@ def _build_copy_chunk_request(request: routes.HTTPRequest) -> copy_transfer.Read
 def _build_copy_chunk_response(
     chunk: copy_transfer.CopyChunk, _request: routes.HTTPRequest
 ) -> routes.HTTPResponse:
-    return routes.HTTPResponse(chunk.data, content_type=logic.OCTET_STREAM)
+    return routes.HTTPResponse(chunk.data, content_type=request_rules.OCTET_STREAM)
 
 
 ENROLL_ROUTES = (
@@ -282,7 +284,7 @@ ENROLL_ROUTES = (
         body=mesh_api.JoinBody,
         build_request=_build_join_request,
         reply=wire.JoinAnswer,
-        render=logic.build_join_response,
+        render=request_rules.build_join_response,
         statuses=(200, 202),
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
@@ -292,7 +294,7 @@ ENROLL_ROUTES = (
         summary="Poll a pending join request. Requires the ticket secret as a bearer token.",
         build_request=_build_poll_pending_join_request,
         reply=wire.JoinAnswer,
-        render=logic.build_join_response,
+        render=request_rules.build_join_response,
         statuses=(200, 202),
         timeout_ms=SIGNING_TIMEOUT_MS,
     ),
@@ -320,7 +322,7 @@ ENROLL_ROUTES = (
         summary="Download the latest CRL as DER.",
         reply=wire.CACertificatesAndCRLsReply,
         serve=_serve_der_crl,
-        media=logic.CRL_TYPE,
+        media=request_rules.CRL_TYPE,
         statuses=(200, 304),
     ),
     routes.Route(
@@ -329,7 +331,7 @@ ENROLL_ROUTES = (
         summary="Download the intermediate and root CRLs as PEM, for nginx or PostgreSQL.",
         reply=wire.CACertificatesAndCRLsReply,
         serve=_serve_pem_crls,
-        media=logic.PEM_TYPE,
+        media=request_rules.PEM_TYPE,
         statuses=(200, 304),
     ),
     routes.Route(
@@ -338,10 +340,10 @@ ENROLL_ROUTES = (
         summary="Get the signed trust bundle if it is newer than ?term and ?after.",
         build_request=_build_trust_bundle_request,
         reply=roster.TrustBundleReply,
-        render=logic.build_trust_bundle_response,
+        render=request_rules.build_trust_bundle_response,
         statuses=(200, 304),
         query=BUNDLE_VERSION_QUERY,
-        media=logic.OCTET_STREAM,
+        media=request_rules.OCTET_STREAM,
     ),
     routes.Route(
         method="POST",
@@ -351,9 +353,9 @@ ENROLL_ROUTES = (
         body_bytes=OFFER_BODY_BYTES,
         build_request=_build_bundle_offer_request,
         reply=roster.TrustBundleReply,
-        render=logic.build_trust_bundle_response,
+        render=request_rules.build_trust_bundle_response,
         statuses=(200, 304),
-        media=logic.OCTET_STREAM,
+        media=request_rules.OCTET_STREAM,
     ),
     routes.Route(
         method="GET",
@@ -361,8 +363,8 @@ ENROLL_ROUTES = (
         summary="Get the last bundle of a replaced CA, for hosts that missed the rollover.",
         build_request=lambda _request: roster.GetTrustBundle(handover=True),
         reply=roster.TrustBundleReply,
-        render=logic.build_trust_bundle_response,
-        media=logic.OCTET_STREAM,
+        render=request_rules.build_trust_bundle_response,
+        media=request_rules.OCTET_STREAM,
         statuses=(200, 304),
     ),
 )
@@ -451,10 +453,10 @@ MESH_ROUTES = (
         summary="Get the signed trust bundle if it is newer than ?term and ?after.",
         build_request=_build_trust_bundle_request,
         reply=roster.TrustBundleReply,
-        render=logic.build_trust_bundle_response,
+        render=request_rules.build_trust_bundle_response,
         statuses=(200, 304),
         query=BUNDLE_VERSION_QUERY,
-        media=logic.OCTET_STREAM,
+        media=request_rules.OCTET_STREAM,
     ),
     routes.Route(
         method="GET",
@@ -462,7 +464,7 @@ MESH_ROUTES = (
         summary="Download the intermediate and root CRLs as PEM.",
         reply=wire.CACertificatesAndCRLsReply,
         serve=_serve_pem_crls,
-        media=logic.PEM_TYPE,
+        media=request_rules.PEM_TYPE,
         statuses=(200, 304),
     ),
     routes.Route(
@@ -513,7 +515,7 @@ MESH_ROUTES = (
         build_request=_build_copy_chunk_request,
         reply=copy_transfer.CopyChunk,
         render=_build_copy_chunk_response,
-        media=logic.OCTET_STREAM,
+        media=request_rules.OCTET_STREAM,
     ),
     *REPLICA_ROUTES,
 )

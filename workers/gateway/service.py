@@ -9,17 +9,17 @@ import ssl
 from socket import socket
 from typing import TYPE_CHECKING
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import ErrorCode, MeshError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.runtime.throttle import PerKeyIntervalThrottle
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import ErrorCode, MeshError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.throttle import PerKeyIntervalThrottle
+from broker.common.settings.sections import Settings
 from workers.gateway.heartbeat_batching import batch_heartbeats
 from workers.gateway.limits import require_room_for_members
-from workers.gateway.logic import check_peer_certificate_not_expired
 from workers.gateway.peer_identity import identify_peer
+from workers.gateway.request_rules import check_peer_certificate_not_expired
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.gateway.tls import TLSContexts, build_tls_contexts
 from workers.shared import activation

@@ -2,8 +2,8 @@
 
 import sys
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from workers.heartbeat.loop import HeartbeatLoop, compute_request_timeout_ms
 from workers.shared.loop import run_worker
 from workers.shared.peers.session_factory import make_peer_session_factory

@@ -6,9 +6,9 @@ download does not hold them up.
 
 from functools import partial
 
-from broker.clock import boottime_ms
-from broker.errors import MeshError
-from broker.text import TEXT_LENGTH_MAX
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError
+from broker.common.text import TEXT_LENGTH_MAX
 from broker.wire import copy_transfer as wire
 from broker.wire.node import NodeEndpoint
 from workers.shared.loop import InterruptibleWait, WorkerContext

@@ -12,13 +12,19 @@ from functools import partial
 
 import msgspec
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError, NotAMemberError, RevokedError, StorageError, UnknownKindError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import (
+    MeshError,
+    NotAMemberError,
+    RevokedError,
+    StorageError,
+    UnknownKindError,
+)
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire import copy_transfer, roster
 from broker.wire.backup_copies import CopyOffer
 from broker.wire.base import Ack, Event
@@ -27,7 +33,7 @@ from broker.wire.ids import Service
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.timer import INTERVAL_VARIABLE
-from workers.heartbeat import logic
+from workers.heartbeat import heartbeat_rules
 from workers.heartbeat.copy_download import CopyDownload
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
@@ -80,8 +86,8 @@ class HeartbeatLoop:
         if node.mesh is None:
             return IterationResult(state="no mesh")
         plan = ctx.ask(roster.GetHeartbeatPlan(), roster.HeartbeatPlan)
-        targets = logic.select_heartbeat_recipients(plan, node.host)
-        if reason := logic.get_reason_to_skip_heartbeat(plan, targets):
+        targets = heartbeat_rules.select_heartbeat_recipients(plan, node.host)
+        if reason := heartbeat_rules.get_reason_to_skip_heartbeat(plan, targets):
             # A node that has just joined gets its first bundle shortly, which triggers another
             # iteration. Log only if that one is skipped too.
             if node.role in SENDING_ROLES and self._skipped_last:
@@ -101,7 +107,7 @@ class HeartbeatLoop:
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
             )
         outcome = replies.to_iteration_result()
-        due_ms = started_ms + logic.compute_next_delay_ms(replies.answers, self.period_ms)
+        due_ms = started_ms + heartbeat_rules.compute_next_delay_ms(replies.answers, self.period_ms)
         next_ms = self._download_until(ctx, waiter, due_ms)
         return IterationResult(next_in_ms=next_ms, error=outcome.error, state=outcome.state)
 
@@ -156,12 +162,12 @@ class HeartbeatLoop:
             else:
                 _report_response_to_broker(ctx, target.host, answer, address, elsewhere=True)
 
-        beat = logic.build_heartbeat(plan, self._wall(), self._timer_s)
+        beat = heartbeat_rules.build_heartbeat(plan, self._wall(), self._timer_s)
         calls = {
             target: partial(
                 _post_heartbeat,
                 target,
-                logic.omit_unneeded_reports(beat, plan, target.host),
+                heartbeat_rules.omit_unneeded_reports(beat, plan, target.host),
                 reached,
             )
             for target in (*targets, *plan.elsewhere)
@@ -203,7 +209,7 @@ class HeartbeatLoop:
             return
         level = "info" if self._log_dedup.clear(host) else "debug"
         log(EventName.HEARTBEAT_ANSWERED, level=level, host=host, term=answer.term)
-        ahead_s = logic.compute_clock_skew_s(answer, self._wall())
+        ahead_s = heartbeat_rules.compute_clock_skew_s(answer, self._wall())
         if abs(ahead_s) < self._skew_warn_s:
             self._log_dedup.clear(f"clock {host}")
         elif self._log_dedup.should_log(f"clock {host}", "skewed"):

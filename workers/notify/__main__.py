@@ -2,8 +2,8 @@
 
 import sys
 
-from broker.runtime.privileges import RequiredPrivileges
-from broker.settings.sections import NotifySettings
+from broker.common.runtime.privileges import RequiredPrivileges
+from broker.common.settings.sections import NotifySettings
 from workers.notify.loop import NotifyLoop
 from workers.shared.loop import run_worker
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from broker.display.formatting import format_rfc3339
+from broker.common.display.formatting import format_rfc3339
 from broker.wire.notifications import Notification
-from workers.notify.logic import format_notification_title, format_push_notification_body
+from workers.notify.message_formats import format_notification_title, format_push_notification_body
 
 SCHEMA = "certmesh.notice/1"
 DISCORD_LENGTH_MAX = 2_000

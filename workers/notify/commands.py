@@ -7,7 +7,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.display import hints
+from broker.common.display import hints
 from broker.wire.notifications import Notification
 
 LOGIN_UID_MIN = 1000

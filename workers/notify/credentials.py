@@ -2,10 +2,10 @@
 
 import ssl
 
-from broker.runtime.paths import Paths
-from broker.runtime.secret_file import read_secret_file
-from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget
-from workers.notify.logic import NotificationSendError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.secret_file import read_secret_file
+from broker.common.settings.notify_targets import OPTION_KEYS, NotifyTarget
+from workers.notify.message_formats import NotificationSendError
 from workers.shared.peers import external_post
 
 UNKNOWN_ISSUER_CODES = frozenset({2, 18, 19, 20, 21})

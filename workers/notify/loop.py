@@ -12,21 +12,21 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms
-from broker.errors import MeshError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings import loading, shared
-from broker.settings.notify_targets import NotifyTarget
-from broker.settings.sections import NotifySettings, OutboundSettings, Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings import loading, shared
+from broker.common.settings.notify_targets import NotifyTarget
+from broker.common.settings.sections import NotifySettings, OutboundSettings, Settings
 from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.reporters import LENT_PREFIX, LentTargets
 from broker.wire.sharing import GetSharedFiles, SharedFiles
-from workers.notify.logic import IDLE, SEND_INTERVAL_MS, NotificationSendError
+from workers.notify.message_formats import IDLE, SEND_INTERVAL_MS, NotificationSendError
 from workers.shared.loop import IterationResult, WorkerContext
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from broker.runtime.paths import Paths
-from broker.settings.notify_targets import NotifyTarget
+from broker.common.runtime.paths import Paths
+from broker.common.settings.notify_targets import NotifyTarget
 from broker.wire.notifications import Notification
-from workers.notify import credentials, logic
+from workers.notify import credentials, message_formats
 from workers.shared.peers.abortable_sockets import OpenSockets
 
 PORTS = {"smtp": 25, "smtps": 465, "smtp+plain": 25}
@@ -33,12 +33,12 @@ def build_notification_email(notice: Notification, target: NotifyTarget) -> Emai
     mail = EmailMessage()
     mail["From"] = target.sender
     mail["To"] = ", ".join(target.recipients)
-    mail["Subject"] = logic.format_notification_title(notice)
+    mail["Subject"] = message_formats.format_notification_title(notice)
     mail["Date"] = formatdate(notice.at)
     mail["Message-ID"] = f"<{notice.notice_id}@{_get_sender_domain(target)}>"
     mail["Auto-Submitted"] = "auto-generated"
     mail["X-Certmesh-Event"] = notice.event
-    text = "\n".join(logic.format_email_body_lines(notice)) + "\n"
+    text = "\n".join(message_formats.format_email_body_lines(notice)) + "\n"
     # By default the library sends 8-bit text without checking that the server supports it.
     mail.set_content(text, cte="7bit" if text.isascii() else "quoted-printable")
     return mail
@@ -67,12 +67,14 @@ class MailSender(msgspec.Struct, frozen=True):
         except smtplib.SMTPException as error:
             raise _convert_smtp_error(error) from None
         except TimeoutError:
-            raise logic.NotificationSendError(TIMED_OUT) from None
+            raise message_formats.NotificationSendError(TIMED_OUT) from None
         except ssl.SSLCertVerificationError as error:
             detail = credentials.describe_certificate_error(self.target, error)
-            raise logic.NotificationSendError(detail) from None
+            raise message_formats.NotificationSendError(detail) from None
         except OSError as error:
-            raise logic.NotificationSendError(f"unreachable: {error.strerror or error}") from None
+            raise message_formats.NotificationSendError(
+                f"unreachable: {error.strerror or error}"
+            ) from None
         return f"rejected recipients: {', '.join(refused)}" if refused else ""
 
     @contextlib.contextmanager
@@ -108,7 +110,7 @@ class MailSender(msgspec.Struct, frozen=True):
             smtp.starttls(context=context)
             smtp.ehlo()
         elif self.target.user:
-            raise logic.NotificationSendError(
+            raise message_formats.NotificationSendError(
                 "server does not offer STARTTLS; refusing to send the password in cleartext"
             )
 
@@ -128,7 +130,9 @@ def _log_in(smtp: smtplib.SMTP, user: bytes, password: bytes) -> None:
     elif "LOGIN" in offered:
         mechanism, answers = "LOGIN", [user, password]
     else:
-        raise logic.NotificationSendError("server offers neither AUTH PLAIN nor AUTH LOGIN")
+        raise message_formats.NotificationSendError(
+            "server offers neither AUTH PLAIN nor AUTH LOGIN"
+        )
     code, reply = smtp.docmd("AUTH", mechanism)
     while code == AUTH_CONTINUE and answers:
         code, reply = smtp.docmd(base64.b64encode(answers.pop(0)).decode())
@@ -136,7 +140,7 @@ def _log_in(smtp: smtplib.SMTP, user: bytes, password: bytes) -> None:
         raise smtplib.SMTPAuthenticationError(code, reply)
 
 
-def _convert_smtp_error(error: smtplib.SMTPException) -> logic.NotificationSendError:
+def _convert_smtp_error(error: smtplib.SMTPException) -> message_formats.NotificationSendError:
     if isinstance(error, smtplib.SMTPRecipientsRefused):
         return _convert_reply(
             "server rejected all recipients with", *min(error.recipients.values())
@@ -144,12 +148,16 @@ def _convert_smtp_error(error: smtplib.SMTPException) -> logic.NotificationSendE
     if isinstance(error, smtplib.SMTPResponseException):
         return _convert_reply("server replied", error.smtp_code, error.smtp_error)
     if "timed out" in str(error):  # smtplib wraps socket errors
-        return logic.NotificationSendError(TIMED_OUT)
+        return message_formats.NotificationSendError(TIMED_OUT)
     detail = f"SMTP error ({type(error).__name__}): {error}"
-    return logic.NotificationSendError(logic.to_single_line(detail, REPLY_LENGTH_MAX))
+    return message_formats.NotificationSendError(
+        message_formats.to_single_line(detail, REPLY_LENGTH_MAX)
+    )
 
 
-def _convert_reply(prefix: str, code: int, reply: bytes | str) -> logic.NotificationSendError:
+def _convert_reply(
+    prefix: str, code: int, reply: bytes | str
+) -> message_formats.NotificationSendError:
     text = reply.decode(errors="replace") if isinstance(reply, bytes) else reply
-    detail = logic.to_single_line(f"{prefix} {code}: {text}", REPLY_LENGTH_MAX)
-    return logic.NotificationSendError(detail)
+    detail = message_formats.to_single_line(f"{prefix} {code}: {text}", REPLY_LENGTH_MAX)
+    return message_formats.NotificationSendError(detail)

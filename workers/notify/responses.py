@@ -7,7 +7,7 @@ from email.utils import mktime_tz, parsedate_tz
 
 import msgspec
 
-from workers.notify.logic import NotificationSendError, to_single_line
+from workers.notify.message_formats import NotificationSendError, to_single_line
 
 RETRY_S_MAX = 3_600
 REASON_LENGTH_MAX = 160

@@ -6,9 +6,9 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from broker.display.hints import Shell
-from broker.runtime.paths import Paths
-from broker.settings.sections import NO_PROXY, NotifySettings, OutboundSettings
+from broker.common.display.hints import Shell
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import NO_PROXY, NotifySettings, OutboundSettings
 from broker.wire.notifications import Notification
 from workers.notify import commands
 from workers.notify.mail import MailSender

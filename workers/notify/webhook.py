@@ -10,15 +10,15 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 import requests
 
-from broker.clock import wall_clock_s
-from broker.errors import MalformedMessageError
-from broker.runtime.paths import Paths
-from broker.runtime.secret_file import SECRET_BYTES_MIN
-from broker.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
-from broker.settings.sections import OutboundSettings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.secret_file import SECRET_BYTES_MIN
+from broker.common.settings.notify_targets import OPTION_KEYS, NotifyTarget, is_valid_token
+from broker.common.settings.sections import OutboundSettings
+from broker.common.units import UnixSeconds
 from broker.wire.notifications import Notification
-from workers.notify import chat, credentials, logic
+from workers.notify import chat, credentials, message_formats
 from workers.notify.responses import check_http_response
 from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets
@@ -61,10 +61,10 @@ class HTTPSender(msgspec.Struct, frozen=True):
         """
         target = self.target
         if target.kind == "ntfy":
-            body = logic.format_push_notification_body(notice).encode()
+            body = message_formats.format_push_notification_body(notice).encode()
             headers = {
                 "Content-Type": "text/plain; charset=utf-8",
-                **logic.build_ntfy_headers(notice),
+                **message_formats.build_ntfy_headers(notice),
             }
         else:
             body = msgspec.json.encode(chat.BODY_BUILDERS[target.kind](notice))
@@ -82,10 +82,10 @@ class HTTPSender(msgspec.Struct, frozen=True):
         except requests.RequestException as error:
             if rejection := _find_certificate_error(error):
                 detail = credentials.describe_certificate_error(target, rejection)
-                raise logic.NotificationSendError(detail) from None
-            raise logic.NotificationSendError(describe_request_error(error)) from None
+                raise message_formats.NotificationSendError(detail) from None
+            raise message_formats.NotificationSendError(describe_request_error(error)) from None
         except MalformedMessageError as error:
-            raise logic.NotificationSendError(error.detail) from None
+            raise message_formats.NotificationSendError(error.detail) from None
         # Error pages may repeat the request, and the reason is logged.
         tokens = [value.rpartition(" ")[2] for value in authentication.values()]
         secrets = (*_list_url_secrets(target.url), *tokens)
@@ -107,7 +107,9 @@ class HTTPSender(msgspec.Struct, frozen=True):
         token = secret.decode(errors="replace").strip()
         if not is_valid_token(token):
             key = OPTION_KEYS[target.kind]["secret_file"]
-            raise logic.NotificationSendError(f"notify.{key} does not contain a valid token")
+            raise message_formats.NotificationSendError(
+                f"notify.{key} does not contain a valid token"
+            )
         if target.kind == "gotify":
             return {"X-Gotify-Key": token}
         return {"Authorization": f"Bearer {token}"}

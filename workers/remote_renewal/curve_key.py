@@ -4,9 +4,9 @@ All workers on a machine share one key, because a grant binds exactly one. When 
 key as already used, the first worker generates a new one and the others load it.
 """
 
-from broker.errors import StorageError
-from broker.runtime import locks, zmq_curve_keys
-from broker.runtime.paths import Paths
+from broker.common.errors import StorageError
+from broker.common.runtime import locks, zmq_curve_keys
+from broker.common.runtime.paths import Paths
 
 
 def replace_rejected_curve_key(paths: Paths, rejected_public: str) -> zmq_curve_keys.CurveKeyPair:

@@ -14,19 +14,19 @@ import msgspec
 
 from broker.client import BrokerClient
 from broker.client.remote import RemoteEndpoint
-from broker.errors import KeyRejectedError, MeshError, NotPrimaryError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.runtime.zmq_curve_keys import CurveKeyPair, load_worker_key_pair
-from broker.settings.sections import Settings
+from broker.common.errors import KeyRejectedError, MeshError, NotPrimaryError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.zmq_curve_keys import CurveKeyPair, load_worker_key_pair
+from broker.common.settings.sections import Settings
 from broker.wire.base import Event
 from broker.wire.events import RoleChanged
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.remote_workers import RegisterRemoteWorkerKeyBody, RemoteWorkerConnectionInfo
 from broker.wire.work import LeaseWork, LeaseWorkReply
-from workers.remote_renewal import logic
+from workers.remote_renewal import primary_choice
 from workers.remote_renewal.curve_key import replace_rejected_curve_key
 from workers.remote_renewal.remote_context import RemoteWorkerContext
 from workers.shared.log_dedup import LogDeduplicator
@@ -54,7 +54,7 @@ Connect = Callable[[RemoteEndpoint, WorkerContext], BrokerClient]
 class PrimaryConnection(msgspec.Struct, frozen=True):
     """An open connection to the primary's broker, and the push renewal runner that uses it."""
 
-    primary_term: logic.PrimaryTerm
+    primary_term: primary_choice.PrimaryTerm
     membership: Membership
     client: BrokerClient
     remote_ctx: RemoteWorkerContext
@@ -72,7 +72,7 @@ class RemoteRenewalLoop:
 
     service = Service.REMOTE_RENEWAL
     wake_events: tuple[type[Event], ...] = (RoleChanged,)
-    period_ms = logic.POLL_INTERVAL_MS_MAX
+    period_ms = primary_choice.POLL_INTERVAL_MS_MAX
 
     def __init__(
         self,
@@ -95,9 +95,9 @@ class RemoteRenewalLoop:
         membership = load_membership(self._paths)
         if membership is None:
             self._disconnect()
-            return IterationResult(state=logic.NO_MESH)
+            return IterationResult(state=primary_choice.NO_MESH)
         node = ctx.node()
-        primary_term = logic.find_remote_primary(node)
+        primary_term = primary_choice.find_remote_primary(node)
         if self._connection is not None and (
             self._connection.primary_term,
             self._connection.membership,
@@ -107,7 +107,7 @@ class RemoteRenewalLoop:
         ):
             self._disconnect()
         if primary_term is None:
-            return IterationResult(state=logic.describe_why_worker_is_idle(node))
+            return IterationResult(state=primary_choice.describe_why_worker_is_idle(node))
         try:
             return self._run_renewals_on_behalf_of_primary(ctx, membership, primary_term)
         except threaded_calls.WorkerShuttingDownError:
@@ -120,7 +120,7 @@ class RemoteRenewalLoop:
         self._disconnect()
 
     def _run_renewals_on_behalf_of_primary(
-        self, ctx: WorkerContext, membership: Membership, primary_term: logic.PrimaryTerm
+        self, ctx: WorkerContext, membership: Membership, primary_term: primary_choice.PrimaryTerm
     ) -> IterationResult:
         """Connect to the primary if necessary and process its due renewals."""
         if self._connection is None:
@@ -138,20 +138,26 @@ class RemoteRenewalLoop:
         was_connected = self._connection is not None
         self._disconnect()
         if isinstance(error, NotPrimaryError):
-            return IterationResult(next_in_ms=NOT_PRIMARY_RETRY_MS, state=logic.PRIMARY_INACTIVE)
-        if not logic.needs_operator_action(error):
+            return IterationResult(
+                next_in_ms=NOT_PRIMARY_RETRY_MS, state=primary_choice.PRIMARY_INACTIVE
+            )
+        if not primary_choice.needs_operator_action(error):
             raise error
         if self._log_dedup.should_log(REJECTION_LOG_KEY, error.detail):
             log(EventName.WORKER_REFUSED, host=host, detail=error.detail, hint=error.hint)
         # A worker that was rejected while connected may already have a new grant, so register again
         # soon.
-        next_ms = logic.POLL_INTERVAL_MS_MIN if was_connected else logic.POLL_INTERVAL_MS_MAX
+        next_ms = (
+            primary_choice.POLL_INTERVAL_MS_MIN
+            if was_connected
+            else primary_choice.POLL_INTERVAL_MS_MAX
+        )
         return IterationResult(
-            next_in_ms=next_ms, state=logic.describe_why_worker_is_blocked(error, host)
+            next_in_ms=next_ms, state=primary_choice.describe_why_worker_is_blocked(error, host)
         )
 
     def _connect_to_primary(
-        self, ctx: WorkerContext, membership: Membership, primary_term: logic.PrimaryTerm
+        self, ctx: WorkerContext, membership: Membership, primary_term: primary_choice.PrimaryTerm
     ) -> PrimaryConnection:
         """Register this machine's CURVE key and connect to the primary's broker.
 
@@ -222,7 +228,7 @@ def _renew_due_member_certificates(connection: PrimaryConnection) -> int:
         while not connection.remote_ctx.stopping():
             answer = connection.remote_ctx.ask(LeaseWork(local=False), LeaseWorkReply)
             if answer.lease is None:
-                next_ms = logic.clamp_poll_interval_ms(answer.next_in_ms)
+                next_ms = primary_choice.clamp_poll_interval_ms(answer.next_in_ms)
                 connection.remote_ctx.send_heartbeat(next_ms)
                 return next_ms
             connection.runner.run(answer.lease, stats)

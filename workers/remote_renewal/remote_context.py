@@ -8,8 +8,8 @@ from typing import TypeVar
 
 from broker.client import BrokerClient
 from broker.client.protocol import REQUEST_TIMEOUT_MS, default_heartbeat_deadline_ms
-from broker.clock import boottime_ms
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.units import Millis
 from broker.wire.base import Reply, Request
 from broker.wire.liveness import SILENCE_MS_MAX, WorkerHeartbeat
 from workers.shared.loop import WorkerContext

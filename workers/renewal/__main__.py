@@ -5,8 +5,8 @@ See `hook_dry_run` for `--test-hook` and `crl_check` for `--test-lists`.
 
 import sys
 
-from broker.runtime.main import FOREGROUND, run_process
-from broker.runtime.privileges import HOOK_PRIVILEGES
+from broker.common.runtime.main import FOREGROUND, run_process
+from broker.common.runtime.privileges import HOOK_PRIVILEGES
 from workers.renewal.loop import RenewalLoop
 from workers.shared.loop import run_worker
 

@@ -14,17 +14,17 @@ from functools import cached_property
 
 import msgspec
 
-from broker.errors import CSRRejectedError, NotFoundError
-from broker.runtime import locks
-from broker.runtime.files import ensure_private_directory
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.settings.sections import RenewalSettings
-from broker.units import UnixSeconds
+from broker.common.errors import CSRRejectedError, NotFoundError
+from broker.common.runtime import locks
+from broker.common.runtime.files import ensure_private_directory
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.settings.sections import RenewalSettings
+from broker.common.units import UnixSeconds
 from broker.wire.console_api import HookRun
 from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.work import DryRunHookResult, InstallResult
-from workers.renewal import logic, reusable_certificate
+from workers.renewal import outcomes, reusable_certificate
 from workers.renewal.client_paths import ClientPaths, HostPath
 from workers.renewal.deployment import driver, host_report, machine
 from workers.renewal.deployment.observer import Observer
@@ -77,7 +77,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
             MeshError: The certificate was not installed, and nothing changed.
         """
         before = self.store.load_live_certificate()
-        event = logic.choose_issued_or_renewed_hook_event(before)
+        event = outcomes.choose_issued_or_renewed_hook_event(before)
         self._run_pre_hooks(event, before)
         # Hold the lock so that a worker starting now does not treat this deployment as interrupted.
         with self._try_lock_deployment():
@@ -113,7 +113,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
         before = self.store.load_live_certificate()
         is_live = before is not None and before.version == certificate.version
         first = is_live and not self.store.get_previous_version_name()
-        event: logic.HookEvent = "issued" if first else "renewed"
+        event: outcomes.HookEvent = "issued" if first else "renewed"
         self._run_pre_hooks(event, before)
         with self._try_lock_deployment():
             live = (
@@ -204,7 +204,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
     def run_hooks_for_event(self, event: str) -> list[HookRun]:
         """Run the hooks for a node event, and return the runs that failed."""
         environment = build_hook_environment(self.store, self.store.load_live_certificate())
-        return logic.select_failed(self.hooks.run("deploy", event, environment))
+        return outcomes.select_failed(self.hooks.run("deploy", event, environment))
 
     def dry_run_hook(self, name: str) -> DryRunHookResult:
         """Run one hook with CERTMESH_DRY_RUN=1 and return its result.
@@ -227,22 +227,22 @@ class CertificateDeployer(msgspec.Struct, dict=True):
             self.policy.probe
         )
 
-    def _run_pre_hooks(self, event: logic.HookEvent, before: LiveCertificate | None) -> None:
+    def _run_pre_hooks(self, event: outcomes.HookEvent, before: LiveCertificate | None) -> None:
         self.hooks.clear_finished_hook_attempts()
         runs = self.hooks.run("pre", event, build_hook_environment(self.store, before))
-        failures = logic.select_failed(runs)
+        failures = outcomes.select_failed(runs)
         if failures:
             raise CSRRejectedError(
-                f"certificate not installed: {logic.describe_hook_failures(failures)}",
+                f"certificate not installed: {outcomes.describe_hook_failures(failures)}",
                 hint="fix or remove the hook in hooks.d/pre",
             )
 
     def _deploy(
-        self, live: LiveCertificate, event: logic.HookEvent, previous: str
+        self, live: LiveCertificate, event: outcomes.HookEvent, previous: str
     ) -> InstallResult:
         return self._drive(live, self._begin(live, event, previous))
 
-    def _begin(self, live: LiveCertificate, event: logic.HookEvent, previous: str) -> State:
+    def _begin(self, live: LiveCertificate, event: outcomes.HookEvent, previous: str) -> State:
         attempt = Progress(
             serial=live.serial,
             not_after=live.not_after,

@@ -28,24 +28,24 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig
-from broker.errors import MalformedMessageError
-from broker.host import addresses, listeners
-from broker.runtime.files import replace_file_without_fsync
-from broker.runtime.main import has_once_flag
-from broker.settings.probe_target import (
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.errors import MalformedMessageError
+from broker.common.host import addresses, listeners
+from broker.common.runtime.files import replace_file_without_fsync
+from broker.common.runtime.main import has_once_flag
+from broker.common.settings.probe_target import (
     LOCAL_HOST,
     WILDCARD_LABEL,
     ClientPath,
     list_client_paths,
     parse_tls_probe_target,
 )
-from broker.settings.validation import is_loopback
-from broker.units import Millis
+from broker.common.settings.validation import is_loopback
+from broker.common.units import Millis
 from broker.wire.json_files import decode_json
 from workers.renewal import port_budget
-from workers.renewal.logic import ProbeResult, describe_served_certificate_mismatch
+from workers.renewal.outcomes import ProbeResult, describe_served_certificate_mismatch
 from workers.renewal.probe import TLSPortProber
 
 ADDRESSES_LIFETIME_MS = 40_000

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.errors import (
+from broker.common.clock import wall_clock_s
+from broker.common.errors import (
     CertificateExpiredError,
     CSRRejectedError,
     ErrorCode,

@@ -27,12 +27,12 @@ from typing import Any, Protocol
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.runtime import bundle
-from broker.settings.hooks import describe_shebang_problem
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.runtime import bundle
+from broker.common.settings.hooks import describe_shebang_problem
+from broker.common.units import Millis
 from broker.wire.timer import RUN_VARIABLE
-from workers.renewal.logic import OUTPUT_BYTES_KEPT, decode_hook_output_tail
+from workers.renewal.outcomes import OUTPUT_BYTES_KEPT, decode_hook_output_tail
 from workers.renewal.subreaper import Subreaper
 from workers.shared import pidfd
 

@@ -10,10 +10,10 @@ from collections.abc import Iterable
 
 import msgspec
 
-from broker.errors import MalformedMessageError
-from broker.runtime import locks
-from broker.runtime.files import replace_file_without_fsync
-from broker.runtime.paths import Paths
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime import locks
+from broker.common.runtime.files import replace_file_without_fsync
+from broker.common.runtime.paths import Paths
 from broker.wire.json_files import decode_json
 
 TRIES_MAX = 3

@@ -4,11 +4,11 @@ import sys
 
 import msgspec
 
-from broker.errors import NoMeshError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.logs import setup_logs
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import NoMeshError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.console_api import HookTestResult
 from workers.renewal.hook import BlockingHookWaiter, build_hook_process_environment
 from workers.renewal.hookset import HookSet, build_hook_environment

@@ -2,11 +2,11 @@
 
 import msgspec
 
-from broker.runtime import locks
-from broker.runtime.files import write_atomic
-from broker.runtime.paths import Paths
+from broker.common.runtime import locks
+from broker.common.runtime.files import write_atomic
+from broker.common.runtime.paths import Paths
 from broker.wire.console_api import HookRun
-from workers.renewal.logic import append_and_trim_hook_log_lines
+from workers.renewal.outcomes import append_and_trim_hook_log_lines
 
 
 class HookRunLog:

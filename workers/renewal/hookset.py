@@ -18,17 +18,17 @@ import stat
 from collections.abc import Mapping
 from pathlib import Path
 
-from broker.clock import wall_clock_s
-from broker.deploy.messages import Activity
-from broker.display.formatting import format_rfc3339
-from broker.errors import SettingsError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.settings.hooks import HOOK_FILE_TIMEOUT_MS, STAGES, Stage, list_hook_executables
-from broker.settings.loading import load_settings
-from broker.settings.sections import HookSettings, NodeSettings, Settings
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.messages import Activity
+from broker.common.display.formatting import format_rfc3339
+from broker.common.errors import SettingsError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.settings.hooks import HOOK_FILE_TIMEOUT_MS, STAGES, Stage, list_hook_executables
+from broker.common.settings.loading import load_settings
+from broker.common.settings.sections import HookSettings, NodeSettings, Settings
 from broker.wire.console_api import HookRun
 from broker.wire.metrics import Metric
 from workers.renewal.hook import (

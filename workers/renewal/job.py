@@ -14,12 +14,12 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import CSRRejectedError, MeshError, NotFoundError, NotPrimaryError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.main import has_once_flag
-from broker.units import DAY_S
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import CSRRejectedError, MeshError, NotFoundError, NotPrimaryError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.main import has_once_flag
+from broker.common.units import DAY_S
 from broker.wire import work as wire
 from broker.wire.base import Ack, Body, Reply
 from broker.wire.enrollment import IssuedCertificateChain
@@ -30,7 +30,7 @@ from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
-from workers.renewal import logic
+from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine
 from workers.renewal.hookset import HookSet
@@ -228,7 +228,7 @@ class LocalRenewalRunner(msgspec.Struct):
         assert isinstance(lease.item, LocalItem), "not a local work item"
         longest_ms = self.deployer.get_max_deployment_duration_ms()
         return (
-            logic.compute_max_work_item_duration_ms(lease.item, longest_ms, self.call_ms)
+            outcomes.compute_max_work_item_duration_ms(lease.item, longest_ms, self.call_ms)
             + LEASE_MARGIN_MS
         )
 
@@ -248,7 +248,7 @@ class LocalRenewalRunner(msgspec.Struct):
                 return self._install_pushed_certificate(lease.item)
             case wire.RunHooks():
                 failures = self.deployer.run_hooks_for_event(lease.item.event)
-                return wire.RunHooksResult(logic.describe_hook_failures(failures))
+                return wire.RunHooksResult(outcomes.describe_hook_failures(failures))
             case wire.DryRunHook():
                 return self.deployer.dry_run_hook(lease.item.hook)
             case (
@@ -280,7 +280,7 @@ class LocalRenewalRunner(msgspec.Struct):
             detail = (
                 f"retries are paused until you run certmesh cert renew, on {item.host}; {cause}"
             )
-            return wire.WorkFailed(detail[: logic.DETAIL_LENGTH_MAX])
+            return wire.WorkFailed(detail[: outcomes.DETAIL_LENGTH_MAX])
         if undeployed is not None:
             result = self._redeploy_certificate_and_report(undeployed)
         else:
@@ -294,7 +294,7 @@ class LocalRenewalRunner(msgspec.Struct):
                 issuer, wire.InstallResult(report.serial, report.state, report.detail)
             )
         if report.serial != result.serial or (
-            undeployed is not None and result.state in logic.RETRYABLE_STATES
+            undeployed is not None and result.state in outcomes.RETRYABLE_STATES
         ):
             # The certificate is still due, and the broker backs off only after a failure.
             return wire.WorkFailed(result.detail)
@@ -312,7 +312,7 @@ class LocalRenewalRunner(msgspec.Struct):
         self, lease_id: int, item: wire.RenewOwnCertificate
     ) -> tuple[IssuedCertificateChain, NodeEndpoint | None]:
         """Obtain a new certificate. Return it with its issuer (None for the local broker)."""
-        issuer, csr = logic.get_issuer_endpoint(item), self._prepare_csr()
+        issuer, csr = outcomes.get_issuer_endpoint(item), self._prepare_csr()
         if item.by_old_key:
             return self._renew_expired_certificate(item, csr)
         if issuer is None:
@@ -346,7 +346,7 @@ class LocalRenewalRunner(msgspec.Struct):
             sans=item.sans,
             renew_at=item.renew_at,
             crl_file=self.ctx.paths.trust / CRL_FILE,
-            max_age_s=logic.PENDING_REUSE_S if item.fresh else 0,
+            max_age_s=outcomes.PENDING_REUSE_S if item.fresh else 0,
         )
         return self.deployer.find_undeployed_certificate(criteria, wall_clock_s())
 
@@ -357,7 +357,7 @@ class LocalRenewalRunner(msgspec.Struct):
 
     def _prepare_csr(self) -> bytes:
         """Return a CSR for this node. It lists no SANs, because the CA knows them."""
-        return self.deployer.store.prepare_csr(reuse_s=logic.PENDING_REUSE_S)
+        return self.deployer.store.prepare_csr(reuse_s=outcomes.PENDING_REUSE_S)
 
     def _install_certificate_and_report(
         self, leaf: bytes, issuing: bytes, cross: bytes

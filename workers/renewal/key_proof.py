@@ -4,7 +4,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.wire.renewal_proofs import build_rekey_proof_statement
 from broker.wire.signed_statements import CSROwnershipProof
 

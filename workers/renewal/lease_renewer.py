@@ -5,8 +5,8 @@ waiting for a reply, so that a hook is not blocked by a restarting broker. A los
 when the result is submitted.
 """
 
-from broker.clock import boottime_ms
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.units import Millis
 from broker.wire.base import Ack
 from broker.wire.work import ExtendLease, Lease
 from workers.shared.loop import WorkerContext

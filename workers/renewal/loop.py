@@ -14,19 +14,19 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from broker import errors
-from broker.clock import boottime_ms
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common import errors
+from broker.common.clock import boottime_ms
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire import work as wire
 from broker.wire.base import Ack, Event
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.ids import Service
 from broker.wire.node import Membership
 from workers.renewal.certificate_monitor_lock import CertificateMonitorLock
-from workers.renewal.logic import (
+from workers.renewal.outcomes import (
     POLL_INTERVAL_MS_MAX,
     QUIET_AFTER_MS,
     QUIET_POLL_INTERVAL_MS,

@@ -8,10 +8,10 @@ a revocation, neither waits nor is charged.
 import threading
 import weakref
 
-from broker.clock import boottime_ms
-from broker.deploy.service import ServiceCertificateConfig
-from broker.host.addresses import is_local_address
-from broker.settings.probe_target import parse_tls_probe_target
+from broker.common.clock import boottime_ms
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.host.addresses import is_local_address
+from broker.common.settings.probe_target import parse_tls_probe_target
 
 CONNECTION_COST_MS = 250
 QUIET_CONNECTION_COST_MS = 900_000

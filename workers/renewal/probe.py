@@ -13,16 +13,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.certfiles import chain_check
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
-from broker.clock import boottime_ms, wall_clock_s
-from broker.host.tls_probe import Refusals, fetch_presented_chains
-from broker.settings.probe_target import parse_tls_probe_target
-from broker.units import Millis, UnixSeconds
+from broker.common.certfiles import chain_check
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.host.tls_probe import Refusals, fetch_presented_chains
+from broker.common.settings.probe_target import parse_tls_probe_target
+from broker.common.units import Millis, UnixSeconds
 from broker.wire.work import PresentedChain
 from workers.renewal import port_budget
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.logic import ProbeResult, ServedCertificate, judge_served_certificates
+from workers.renewal.outcomes import ProbeResult, ServedCertificate, judge_served_certificates
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 TIMEOUT_S: Final = 3.0

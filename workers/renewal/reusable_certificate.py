@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
-from broker.errors import MeshError
-from broker.units import BACKDATE_S, UnixSeconds, compute_due_time
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
+from broker.common.errors import MeshError
+from broker.common.units import BACKDATE_S, UnixSeconds, compute_due_time
 from workers.shared.certificates.crl_lookup import is_serial_revoked
 from workers.shared.certificates.leaf_validation import check_leaf_is_valid_for_host
 from workers.shared.certificates.store import CertificateStore, parse_version_number

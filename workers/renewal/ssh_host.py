@@ -10,25 +10,25 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker import errors
-from broker.certfiles.ssh import (
+from broker.common import errors
+from broker.common.certfiles.ssh import (
     SSHCertificateInfo,
     SSHPublicKey,
     parse_certificate,
     parse_public_key,
 )
-from broker.clock import boottime_ms, wall_clock_s
-from broker.host import openssh, openssh_config, sshd, sshd_usage
-from broker.host.openssh import SSHServer, SSHSetup, SSHStatus
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.units import DAY_S, UnixSeconds, compute_backoff_ms, compute_due_time
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.host import openssh, openssh_config, sshd, sshd_usage
+from broker.common.host.openssh import SSHServer, SSHSetup, SSHStatus
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.units import DAY_S, UnixSeconds, compute_backoff_ms, compute_due_time
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
 from workers.renewal.deployment import driver, machine
 from workers.renewal.deployment.records import Health, Progress, Rules, State
 from workers.renewal.deployment.ssh_target import SSHTarget
-from workers.renewal.logic import DETAIL_LENGTH_MAX
+from workers.renewal.outcomes import DETAIL_LENGTH_MAX
 from workers.shared.loop import WorkerContext
 from workers.shared.push_renewal.report import format_error_with_hint
 from workers.shared.ssh_krls import update_krls

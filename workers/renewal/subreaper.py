@@ -16,8 +16,8 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-from broker.clock import boottime_ms
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.units import Millis
 
 _PR_SET_CHILD_SUBREAPER = 36
 KILL_TIMEOUT_MS = 2000

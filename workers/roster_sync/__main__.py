@@ -2,8 +2,8 @@
 
 import sys
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from workers.roster_sync.loop import RosterSyncLoop
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
 from workers.shared.loop import run_worker

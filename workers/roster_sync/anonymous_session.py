@@ -5,7 +5,7 @@ It is separate from `post_restore` because importing HTTP and TLS costs an idle 
 
 from cryptography import x509
 
-from broker.errors import PeerUnreachableError
+from broker.common.errors import PeerUnreachableError
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS

@@ -2,12 +2,12 @@
 
 from functools import partial
 
-from broker.errors import MalformedMessageError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.roster import InstallTrustBundle, TrustBundleInstalled
-from workers.roster_sync import logic, peer_calls
+from workers.roster_sync import peer_calls, polling
 from workers.shared.loop import IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
 
@@ -30,7 +30,7 @@ class BundleSyncTask:
             PeerCallError: No key holder has a known address.
             CallInterruptedError: The process is shutting down.
         """
-        candidates = logic.list_sync_source_nodes(node, first)
+        candidates = polling.list_sync_source_nodes(node, first)
         if not candidates:
             raise peer_calls.PeerCallError("primary", NO_SOURCE)
         self._peers.close_connections_except(candidates)
@@ -44,7 +44,7 @@ class BundleSyncTask:
             else:
                 # Keep reporting the primary's failure even if another key holder responded.
                 return IterationResult(error=first_error, state=f"synced from {source.host}")
-        return IterationResult(error=first_error, state=logic.NOT_IN_SYNC)
+        return IterationResult(error=first_error, state=polling.NOT_IN_SYNC)
 
     def sync_trust_bundle_from_peer(
         self, ctx: WorkerContext, node: NodeView, source: NodeEndpoint
@@ -59,7 +59,7 @@ class BundleSyncTask:
             data = self._peers.call(
                 ctx,
                 source,
-                partial(_fetch_trust_bundle, source, logic.build_bundle_request_path(node)),
+                partial(_fetch_trust_bundle, source, polling.build_bundle_request_path(node)),
             )
         except peer_calls.PeerCallError as error:
             if not error.is_identity_mismatch:
@@ -70,10 +70,10 @@ class BundleSyncTask:
                 raise
         if data:
             try:
-                logic.check_trust_bundle_format(data)
+                polling.check_trust_bundle_format(data)
             except MalformedMessageError as error:
                 raise peer_calls.PeerCallError(
-                    source.host, logic.describe_sync_error(error)
+                    source.host, polling.describe_sync_error(error)
                 ) from None
             self._install_trust_bundle(ctx, source, data)
         self._peers.log_recovery(LOG_TOPIC, source.host)

@@ -15,13 +15,17 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError
-from broker.host.service_files import TRUST_FILES
-from broker.runtime.files import ensure_private_directory, remove_stale_temp_files, write_atomic
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.units import Millis, UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import MeshError
+from broker.common.host.service_files import TRUST_FILES
+from broker.common.runtime.files import (
+    ensure_private_directory,
+    remove_stale_temp_files,
+    write_atomic,
+)
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.units import Millis, UnixSeconds
 from broker.wire import enrollment as wire
 from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.revocation_checks import (
@@ -31,7 +35,7 @@ from broker.wire.revocation_checks import (
     RevokedHolders,
 )
 from workers.roster_sync import peer_calls
-from workers.roster_sync.logic import INVALID_RESPONSE, list_sync_source_nodes
+from workers.roster_sync.polling import INVALID_RESPONSE, list_sync_source_nodes
 from workers.shared.certificates.crl_assembly import CRLAssembler
 from workers.shared.certificates.pem import encode_certificate_pem, encode_crl_pem
 from workers.shared.loop import IterationResult, WorkerContext

@@ -10,15 +10,15 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from broker.errors import MeshError, StorageError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import MeshError, StorageError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Event
 from broker.wire.events import BundleChanged, CertificateChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeView
 from broker.wire.replication import GetRosterSyncPlan, RosterSyncPlan
-from workers.roster_sync import logic
+from workers.roster_sync import polling
 from workers.roster_sync.bundle import BundleSyncTask
 from workers.roster_sync.crl import CRLSyncTask
 from workers.roster_sync.key_share_transfer import KeyShareTransferTask
@@ -91,7 +91,7 @@ class RosterSyncLoop:
                 next_in_ms=0, error=ctx.status.last_error, state=ctx.status.state
             )
         if plan.retry_report and result.next_in_ms is None:
-            return replace(result, next_in_ms=logic.MEMBER_BACKOFF_MS)
+            return replace(result, next_in_ms=polling.MEMBER_BACKOFF_MS)
         return result
 
     def _run_planned_sync_task(
@@ -116,7 +116,7 @@ class RosterSyncLoop:
         self, ctx: WorkerContext, node: NodeView, plan: RosterSyncPlan
     ) -> IterationResult:
         """Run a standby task. Both peer and local broker failures are retried soon."""
-        if plan.source is None or not logic.is_other_node_with_address(plan.source, node.host):
+        if plan.source is None or not polling.is_other_node_with_address(plan.source, node.host):
             raise PeerCallError("primary", "the primary's address is not known")
         try:
             result = self._standby.run(ctx, node, plan, plan.source)
@@ -135,9 +135,9 @@ class RosterSyncLoop:
         """Count a failure and return the retry delay."""
         self._failures += 1
         if task == "bundle":
-            return logic.compute_member_retry_delay_ms(self._failures, self.period_ms)
+            return polling.compute_member_retry_delay_ms(self._failures, self.period_ms)
         self._standby.reset_poll_state()
-        return logic.compute_standby_retry_delay_ms(self._failures)
+        return polling.compute_standby_retry_delay_ms(self._failures)
 
     def _make_failure_result(self, detail: str, retry_in_ms: int) -> IterationResult:
-        return IterationResult(next_in_ms=retry_in_ms, error=detail, state=logic.NOT_IN_SYNC)
+        return IterationResult(next_in_ms=retry_in_ms, error=detail, state=polling.NOT_IN_SYNC)

@@ -6,14 +6,14 @@ Peer failures are raised as `PeerCallError`. Errors of the local broker propagat
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from broker.errors import PeerUnreachableError, RevokedError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
+from broker.common.errors import PeerUnreachableError, RevokedError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Reply, Request
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
-from workers.roster_sync.logic import PEER_DATA_ERRORS, describe_sync_error
+from workers.roster_sync.polling import PEER_DATA_ERRORS, describe_sync_error
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, WorkerContext
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol

@@ -7,16 +7,16 @@ root, and the broker verifies the bundles.
 
 from functools import partial
 
-from broker.display.formatting import format_count
-from broker.errors import MeshError, PeerUnreachableError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
+from broker.common.display.formatting import format_count
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
 from broker.wire import backup
 from broker.wire.base import Ack
 from broker.wire.node import Membership, NodeEndpoint
-from workers.roster_sync.logic import BUNDLE_BYTES_MAX, PEER_DATA_ERRORS, describe_sync_error
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
+from workers.roster_sync.polling import BUNDLE_BYTES_MAX, PEER_DATA_ERRORS, describe_sync_error
 from workers.shared.log_dedup import LogDeduplicator
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.membership import load_membership

@@ -7,14 +7,14 @@ journal, whether a key is valid, and when all such entries are merged.
 
 from functools import partial
 
-from broker.clock import boottime_ms
-from broker.errors import MalformedMessageError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.clock import boottime_ms
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire import replication
 from broker.wire.base import Ack
 from broker.wire.node import NodeEndpoint, NodeView
-from workers.roster_sync import logic, peer_calls
+from workers.roster_sync import peer_calls, polling
 from workers.roster_sync.bundle import LOG_TOPIC, BundleSyncTask
 from workers.shared.loop import InterruptibleWait, IterationResult, WorkerContext
 from workers.shared.peers.parallel_calls import PeerSessionProtocol
@@ -26,7 +26,7 @@ class StandbySyncTasks:
     def __init__(self, peers: peer_calls.PeerCaller, bundle: BundleSyncTask) -> None:
         self._peers = peers
         self._bundle = bundle
-        self._poll_state = logic.ReplicationPollState()
+        self._poll_state = polling.ReplicationPollState()
 
     def run(
         self,
@@ -55,7 +55,7 @@ class StandbySyncTasks:
 
     def reset_poll_state(self) -> None:
         """Reset polling after a failure: fetch the trust bundle next, and use a short poll."""
-        self._poll_state = logic.ReplicationPollState()
+        self._poll_state = polling.ReplicationPollState()
 
     def _replicate_journal(
         self,
@@ -76,9 +76,11 @@ class StandbySyncTasks:
         run = partial(_fetch_journal_page, source, body, timeout_ms / 1000)
         page = self._peers.call(InterruptibleWait(ctx), source, run, timeout_ms)
         try:
-            logic.check_journal_page_size(page)
+            polling.check_journal_page_size(page)
         except MalformedMessageError as error:
-            raise peer_calls.PeerCallError(source.host, logic.describe_sync_error(error)) from None
+            raise peer_calls.PeerCallError(
+                source.host, polling.describe_sync_error(error)
+            ) from None
         install = replication.InstallJournalPage(source.host, page, plan.locator[0].hash)
         installed = peer_calls.submit_peer_data_to_broker(
             ctx, source, install, replication.JournalPageApplied
@@ -88,7 +90,7 @@ class StandbySyncTasks:
         return IterationResult(
             next_in_ms=next_ms,
             error=bundle_error,
-            state=logic.format_replication_state(source.host, installed),
+            state=polling.format_replication_state(source.host, installed),
         )
 
     def _try_sync_trust_bundle(
@@ -137,7 +139,7 @@ class StandbySyncTasks:
         log(EventName.STANDBY_READY, source=source.host)
         # The roster update arrives shortly and wakes the loop. Polling now would be too early.
         return IterationResult(
-            next_in_ms=logic.POLL_INTERVAL_MS_MIN, state=f"received the CA key from {source.host}"
+            next_in_ms=polling.POLL_INTERVAL_MS_MIN, state=f"received the CA key from {source.host}"
         )
 
     def _submit_unreplicated_entries(

@@ -15,18 +15,18 @@ import msgspec
 import zmq
 
 from broker.client import BrokerClient, Subscription, protocol
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError, UnavailableError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log, setup_logs
-from broker.runtime.main import has_once_flag, run_process
-from broker.runtime.paths import Paths
-from broker.runtime.privileges import NO_PRIVILEGES, RequiredPrivileges
-from broker.runtime.signals import StopSignal
-from broker.settings.sections import Settings
-from broker.text import TEXT_LENGTH_MAX
-from broker.units import Millis, UnixSeconds, compute_backoff_ms
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import MeshError, UnavailableError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log, setup_logs
+from broker.common.runtime.main import has_once_flag, run_process
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.privileges import NO_PRIVILEGES, RequiredPrivileges
+from broker.common.runtime.signals import StopSignal
+from broker.common.settings.sections import Settings
+from broker.common.text import TEXT_LENGTH_MAX
+from broker.common.units import Millis, UnixSeconds, compute_backoff_ms
 from broker.wire.base import Event, Request
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service

@@ -5,7 +5,7 @@ import socket
 
 from zeroconf import InterfaceChoice, IPVersion, Zeroconf
 
-from broker.settings.sections import Discovery
+from broker.common.settings.sections import Discovery
 
 
 def open_zeroconf(discovery: Discovery) -> Zeroconf:

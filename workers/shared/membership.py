@@ -2,8 +2,8 @@
 
 import functools
 
-from broker.errors import MalformedMessageError, NoMeshError
-from broker.runtime.paths import Paths
+from broker.common.errors import MalformedMessageError, NoMeshError
+from broker.common.runtime.paths import Paths
 from broker.wire.checksummed_json import verify_checksum
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership

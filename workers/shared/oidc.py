@@ -16,11 +16,11 @@ import msgspec
 import requests
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.display.duration import format_duration_floor
-from broker.errors import ConflictError, MalformedMessageError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import OutboundSettings
+from broker.common.clock import wall_clock_s
+from broker.common.duration import format_duration_floor
+from broker.common.errors import ConflictError, MalformedMessageError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import OutboundSettings
 from broker.wire.login import REDIRECT_URI, LoginConfig
 from broker.wire.problems import Problem, ProblemCode
 from workers.shared.peers import external_post

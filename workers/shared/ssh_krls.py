@@ -6,10 +6,10 @@ renewal worker calls it every few seconds, which repairs a damaged file.
 
 import contextlib
 
-from broker.errors import ConflictError, NotFoundError, StorageError
-from broker.host import openssh
-from broker.host.openssh import SSHSetup
-from broker.runtime import locks
+from broker.common.errors import ConflictError, NotFoundError, StorageError
+from broker.common.host import openssh
+from broker.common.host.openssh import SSHSetup
+from broker.common.runtime import locks
 from broker.wire.ssh import GetSSHTrust, SSHTrustView
 from workers.shared.loop import WorkerContext
 

@@ -8,19 +8,23 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
-from broker.clock import boottime_ms
-from broker.host.tls_probe import (
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
+from broker.common.clock import boottime_ms
+from broker.common.host.tls_probe import (
     ADDRESSES_MAX,
     CLOSE_TIMEOUT_S,
     fetch_certificate_chain,
     fetch_presented_chains,
 )
-from broker.settings.probe_target import ClientPath, list_client_paths, parse_tls_probe_target
-from broker.text import truncate
+from broker.common.settings.probe_target import (
+    ClientPath,
+    list_client_paths,
+    parse_tls_probe_target,
+)
+from broker.common.text import truncate
 from broker.wire.work import GuestProbeResult, PresentedChain, ProbeGuest
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.validator.logic import ChallengeError, get_address_rejection_reason
+from workers.validator.address_rules import ChallengeError, get_address_rejection_reason
 from workers.validator.resolver import NameResolver
 from workers.validator.validation import SocketHandle
 

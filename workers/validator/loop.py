@@ -6,12 +6,12 @@ Each runs in a thread with a deadline.
 from contextlib import closing, suppress
 from functools import partial
 
-from broker.clock import boottime_ms
-from broker.errors import LeaseLostError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import LeaseLostError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire import work
 from broker.wire.base import Ack, Event
 from broker.wire.events import WorkAvailable

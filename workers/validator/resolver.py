@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from broker.settings.sections import Discovery
+from broker.common.settings.sections import Discovery
 from broker.wire.challenges import MDNS_SUFFIX
 from broker.wire.hostname import is_ip_address
-from workers.validator.logic import ChallengeError
+from workers.validator.address_rules import ChallengeError
 
 if TYPE_CHECKING:
     from dns.resolver import Resolver

@@ -17,12 +17,12 @@ from typing import TypeVar
 from cryptography import x509
 from cryptography.x509.oid import ObjectIdentifier
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from broker.wire.challenges import WILDCARD_PREFIX
 from broker.wire.key_authorization import encode_base64url
 from broker.wire.work import ChallengeValidationResult, ValidateChallenge
 from workers.shared.peers.abortable_sockets import OpenSockets
-from workers.validator import logic
+from workers.validator import address_rules
 from workers.validator.resolver import NameResolver
 
 VALIDATION_TIMEOUT_MS = 5_000
@@ -69,7 +69,7 @@ class ValidationAttempt:
         }
         try:
             return ChallengeValidationResult(address=validators[item.challenge](item))
-        except logic.ChallengeError as error:
+        except address_rules.ChallengeError as error:
             return ChallengeValidationResult(error.problem, error.detail, final=error.final)
 
     def _validate_dns01_challenge(self, item: ValidateChallenge) -> str:
@@ -77,33 +77,33 @@ class ValidationAttempt:
         expected = encode_base64url(sha256(item.expected.encode()).digest())
         records = self._resolver.resolve_txt_records(name)
         if not records:
-            raise logic.ChallengeError("dns", f"no TXT record found at {name}")
+            raise address_rules.ChallengeError("dns", f"no TXT record found at {name}")
         if expected not in records:
-            raise logic.ChallengeError(
+            raise address_rules.ChallengeError(
                 "incorrectResponse", f"the TXT record at {name} has the wrong value"
             )
         return ""
 
     def _validate_http01_challenge(self, item: ValidateChallenge) -> str:
-        hop = logic.RedirectHop("http", item.name, f"{WELL_KNOWN}{item.token}")
+        hop = address_rules.RedirectHop("http", item.name, f"{WELL_KNOWN}{item.token}")
         while True:
             address, response = self._fetch_challenge_response(hop, item.networks)
             if response.status not in REDIRECTS:
                 break
-            hop = logic.resolve_allowed_redirect(hop, response.location)
+            hop = address_rules.resolve_allowed_redirect(hop, response.location)
         if response.status != OK:
             detail = (
                 f"{address} returned HTTP {response.status} for "
                 f"{hop.scheme}://{item.name}{WELL_KNOWN}..."
             )
-            raise logic.ChallengeError("incorrectResponse", detail)
+            raise address_rules.ChallengeError("incorrectResponse", detail)
         if response.body.rstrip() != item.expected.encode():
             detail = f"the response from {address} does not match the key authorization"
-            raise logic.ChallengeError("incorrectResponse", detail)
+            raise address_rules.ChallengeError("incorrectResponse", detail)
         return address
 
     def _fetch_challenge_response(
-        self, hop: logic.RedirectHop, networks: Sequence[str]
+        self, hop: address_rules.RedirectHop, networks: Sequence[str]
     ) -> tuple[str, "ChallengeResponse"]:
         def read_response(sock: socket.socket, address: str) -> ChallengeResponse:
             if hop.scheme == "http":
@@ -114,7 +114,7 @@ class ValidationAttempt:
         return self._read_from_first_reachable_address(hop.host, hop.port, networks, read_response)
 
     def _http_get(
-        self, sock: socket.socket, hop: logic.RedirectHop, address: str
+        self, sock: socket.socket, hop: address_rules.RedirectHop, address: str
     ) -> "ChallengeResponse":
         sock.settimeout(self._get_remaining_time_s(address))
         connection = http.client.HTTPConnection(address, hop.port)
@@ -136,7 +136,7 @@ class ValidationAttempt:
                 sock, _get_sni_name(item.name), (ACME_TLS,)
             ) as tls_socket:
                 if tls_socket.selected_alpn_protocol() != ACME_TLS:
-                    raise logic.ChallengeError(
+                    raise address_rules.ChallengeError(
                         "tls", f"{address} did not negotiate {ACME_TLS} on port 443"
                     )
                 return tls_socket.getpeercert(binary_form=True) or b""
@@ -173,9 +173,9 @@ class ValidationAttempt:
             ChallengeError: No address is allowed, or none responds.
         """
         last_error = ""
-        addresses = logic.filter_allowed_addresses(name, self._resolve_once(name), networks)[
-            :ADDRESSES_MAX
-        ]
+        addresses = address_rules.filter_allowed_addresses(
+            name, self._resolve_once(name), networks
+        )[:ADDRESSES_MAX]
         for address in addresses:
             left_s = self._get_remaining_time_s(address)
             family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -189,12 +189,12 @@ class ValidationAttempt:
                     return address, read(sock, address)
                 except (OSError, http.client.HTTPException, ValueError) as error:
                     last_error = f"{address} port {port}: {_describe_connection_error(error)}"
-        raise logic.ChallengeError("connection", f"cannot connect to {name}: {last_error}")
+        raise address_rules.ChallengeError("connection", f"cannot connect to {name}: {last_error}")
 
     def _get_remaining_time_s(self, address: str) -> float:
         left_ms = self._deadline_ms - boottime_ms()
         if left_ms <= 0:
-            raise logic.ChallengeError("connection", f"{address} timed out")
+            raise address_rules.ChallengeError("connection", f"{address} timed out")
         return left_ms / 1000
 
 
@@ -235,12 +235,12 @@ def _check_tls_alpn_certificate(der: bytes, item: ValidateChallenge) -> None:
         names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         extension = extensions.get_extension_for_oid(ACME_IDENTIFIER)
     except (ValueError, x509.ExtensionNotFound, x509.DuplicateExtension):
-        raise logic.ChallengeError(
+        raise address_rules.ChallengeError(
             "tls", "the certificate on port 443 is not a tls-alpn-01 challenge certificate"
         ) from None
     sans = [str(name.value).lower() for name in names]
     if sans != [item.name]:
-        raise logic.ChallengeError(
+        raise address_rules.ChallengeError(
             "incorrectResponse", f"the challenge certificate must have {item.name} as its only SAN"
         )
     digest = DIGEST_HEADER + sha256(item.expected.encode()).digest()
@@ -248,6 +248,6 @@ def _check_tls_alpn_certificate(der: bytes, item: ValidateChallenge) -> None:
         extension.value.value if isinstance(extension.value, x509.UnrecognizedExtension) else b""
     )
     if not extension.critical or actual != digest:
-        raise logic.ChallengeError(
+        raise address_rules.ChallengeError(
             "incorrectResponse", "the challenge certificate does not contain the key authorization"
         )

@@ -5,15 +5,15 @@ import sys
 import zmq
 
 from broker.client import BrokerClient, Subscription
-from broker.clock import boottime_ms
-from broker.runtime.exit_codes import Exit
-from broker.runtime.log_events import EventName
-from broker.runtime.logfile import LogFile
-from broker.runtime.logs import log, setup_logs
-from broker.runtime.main import has_once_flag, run_process
-from broker.runtime.paths import Paths
-from broker.runtime.privileges import KILL_PRIVILEGES
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logfile import LogFile
+from broker.common.runtime.logs import log, setup_logs
+from broker.common.runtime.main import has_once_flag, run_process
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.privileges import KILL_PRIVILEGES
+from broker.common.settings.sections import Settings
 from broker.wire.ids import Service
 from workers.shared.loop import get_process_instance_name
 from workers.watchdog.loop import WAKE_EVENTS, Watchdog, run_watchdog

@@ -7,9 +7,9 @@ counts from the first request that went unanswered, and the limit depends on wha
 import msgspec
 from msgspec.structs import replace
 
-from broker.units import Millis
+from broker.common.units import Millis
 from workers.watchdog.cpu_activity import Activity
-from workers.watchdog.logic import BOOT, STALL_MS
+from workers.watchdog.restart_rules import BOOT, STALL_MS
 
 BUSY_MS = 120_000
 """The limit for a broker that is computing. A new one may be verifying a large ledger."""

@@ -15,16 +15,16 @@ import zmq
 
 from broker.client import BrokerClient, Subscription
 from broker.client.protocol import align_deadline_ms
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError, UnavailableError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.exit_history import read_last_exit_of_each_process
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.runtime.restart_backoff import STABLE_AFTER_MS, WAIT_MS_MAX, ProcessStartHistory
-from broker.runtime.signals import StopSignal
-from broker.units import Millis
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import MeshError, UnavailableError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.exit_history import read_last_exit_of_each_process
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.restart_backoff import STABLE_AFTER_MS, WAIT_MS_MAX, ProcessStartHistory
+from broker.common.runtime.signals import StopSignal
+from broker.common.units import Millis
 from broker.wire.events import RoleChanged, RosterSyncRequested, WorkAvailable
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.messages import ReplyEnvelope
@@ -35,7 +35,7 @@ from broker.wire.watchdog import (
     SupervisedProcessEntry,
 )
 from workers.shared.loop import RELEASE_MISMATCH
-from workers.watchdog import logic, report, supervisor_client
+from workers.watchdog import report, restart_rules, supervisor_client
 from workers.watchdog.broker_liveness import BrokerLiveness
 from workers.watchdog.cpu_activity import read_activity
 from workers.watchdog.exit_watcher import ProcessExitWatcher
@@ -64,24 +64,24 @@ KILLED_UNRESPONSIVE = "killed: unresponsive for"
 class WatchdogState(msgspec.Struct):
     """The watchdog's state between iterations."""
 
-    instances: dict[str, logic.ProcessInstance]
+    instances: dict[str, restart_rules.ProcessInstance]
     exits: dict[str, report.ExitRecord] = msgspec.field(default_factory=dict)
     kill_reasons: dict[int, str] = msgspec.field(default_factory=dict)
     registered_pids: frozenset[int] = frozenset()
-    rows: tuple[logic.ProcessInfo, ...] = ()
+    rows: tuple[restart_rules.ProcessInfo, ...] = ()
     reported: tuple[SupervisedProcessEntry, ...] = ()
-    repairs: dict[str, logic.FatalRestartSchedule] = msgspec.field(default_factory=dict)
-    suspects: logic.Suspects = msgspec.field(default_factory=dict)
+    repairs: dict[str, restart_rules.FatalRestartSchedule] = msgspec.field(default_factory=dict)
+    suspects: restart_rules.Suspects = msgspec.field(default_factory=dict)
     signaled: Mapping[int, Millis] = msgspec.field(default_factory=dict)
     broker: BrokerLiveness = msgspec.field(default_factory=BrokerLiveness)
     would_lock: bool = False
-    checked_ms: Millis = logic.BOOT
-    read_ms: Millis = logic.BOOT
-    busy_until_ms: Millis = logic.BOOT
-    lenient_until_ms: Millis = logic.BOOT
+    checked_ms: Millis = restart_rules.BOOT
+    read_ms: Millis = restart_rules.BOOT
+    busy_until_ms: Millis = restart_rules.BOOT
+    lenient_until_ms: Millis = restart_rules.BOOT
     is_heartbeat_due: bool = True
-    hand_over: logic.StepDownOnShutdownRequest = msgspec.field(
-        default_factory=logic.StepDownOnShutdownRequest
+    hand_over: restart_rules.StepDownOnShutdownRequest = msgspec.field(
+        default_factory=restart_rules.StepDownOnShutdownRequest
     )
     progress: int = 0
     stopping: bool = False
@@ -119,9 +119,9 @@ class Watchdog:
         """Run one iteration. `hinted` means that supervisord just reported a change."""
         state = self.state
         self._ask_broker_to_step_down(now_ms)
-        if state.checked_ms and now_ms - state.checked_ms > logic.STALL_MS:
+        if state.checked_ms and now_ms - state.checked_ms > restart_rules.STALL_MS:
             # After a system suspend, each worker first sleeps out the rest of its poll timeout.
-            state.lenient_until_ms = Millis(now_ms + logic.STALL_MS)
+            state.lenient_until_ms = Millis(now_ms + restart_rules.STALL_MS)
         for answer in self._client.collect():
             self._handle_broker_reply(answer, now_ms)
         is_registered = self._client.keep_registered()
@@ -158,7 +158,7 @@ class Watchdog:
             or state.signaled
             or state.table_error
             or any(line.next_start_ms for line in state.reported)
-            or logic.has_pending_process_state_change((), state.rows)
+            or restart_rules.has_pending_process_state_change((), state.rows)
         )
 
     def _get_next_process_check_time_ms(self, now_ms: Millis) -> int:
@@ -167,7 +167,7 @@ class Watchdog:
         return self._get_idle_check_time_ms()
 
     def _get_idle_check_time_ms(self) -> int:
-        every_ms = min(logic.IDLE_INTERVAL_MS_MAX, self._client.beat_every_ms)
+        every_ms = min(restart_rules.IDLE_INTERVAL_MS_MAX, self._client.beat_every_ms)
         return align_deadline_ms(self.state.checked_ms + every_ms, every_ms)
 
     def handle_supervisord_shutdown(self, now_ms: Millis) -> None:
@@ -183,7 +183,8 @@ class Watchdog:
         left_ms = step_down.get_time_left_to_send_ms(now_ms)
         if (
             left_ms
-            and self._client.post(logic.build_step_down_request(), timeout_ms=left_ms) is not None
+            and self._client.post(restart_rules.build_step_down_request(), timeout_ms=left_ms)
+            is not None
         ):
             self.state.hand_over = step_down.mark_sent()
 
@@ -195,11 +196,11 @@ class Watchdog:
                 return
             state.read_ms = now_ms
         self._record_process_exit_reasons()
-        instances = logic.update_restart_counts(state.instances, state.rows, now_ms)
+        instances = restart_rules.update_restart_counts(state.instances, state.rows, now_ms)
         _log_restarts(state.instances, instances, state.exits)
         state.instances = instances
         self._counts.save(instances, state.exits)
-        state.repairs, starts = logic.plan_restarts_of_fatal_programs(
+        state.repairs, starts = restart_rules.plan_restarts_of_fatal_programs(
             state.repairs, state.rows, now_ms
         )
         state.reported = self._build_process_snapshot(now_ms).build_report(now_ms)
@@ -258,7 +259,7 @@ class Watchdog:
         state.stopping, state.table_error = False, ""
         return True
 
-    def _restart_fatal_program(self, row: logic.ProcessInfo) -> None:
+    def _restart_fatal_program(self, row: restart_rules.ProcessInfo) -> None:
         attempts = self.state.repairs[row.program].attempts
         log(EventName.SUPERVISOR_STATE_CHANGED, program=row.program, state="FATAL", start=attempts)
         self._call_supervisord_and_log_errors(self._supervisor.start, row)
@@ -267,7 +268,7 @@ class Watchdog:
         try:
             action(target)
         except MeshError as error:
-            name = target.program if isinstance(target, logic.ProcessInfo) else str(target)
+            name = target.program if isinstance(target, restart_rules.ProcessInfo) else str(target)
             log(EventName.ROUND_FAILED, program=name, detail=error.detail)
 
     def _handle_broker_reply(self, answer: ReplyEnvelope, now_ms: Millis) -> None:
@@ -277,11 +278,11 @@ class Watchdog:
         state.would_lock = answer.reply.restart_locks_ca
         state.registered_pids = self._get_pids_registered_with_broker(answer.reply.greeted)
         overdue = answer.reply.overdue if now_ms >= state.lenient_until_ms else ()
-        state.suspects, confirmed = logic.update_suspected_hung_workers(
+        state.suspects, confirmed = restart_rules.update_suspected_hung_workers(
             state.suspects, overdue, now_ms
         )
         if confirmed and self._read_process_table():
-            for row in logic.select_processes_to_kill(confirmed, state.rows):
+            for row in restart_rules.select_processes_to_kill(confirmed, state.rows):
                 self._kill_process_group(
                     row, next(worker.silent_ms for worker in confirmed if worker.pid == row.pid)
                 )
@@ -300,7 +301,9 @@ class Watchdog:
     ) -> None:
         """Take the next step of each restart that an operator requested."""
         state = self.state
-        plan = logic.plan_operator_requested_restarts(state.signaled, requests, state.rows, now_ms)
+        plan = restart_rules.plan_operator_requested_restarts(
+            state.signaled, requests, state.rows, now_ms
+        )
         state.signaled = plan.signaled
         operators = {request.program: request.operator for request in requests}
         for row in (*plan.to_terminate, *plan.to_start):
@@ -321,8 +324,8 @@ class Watchdog:
         """Add or remove the supervisord programs that depend on the node's role and settings."""
         state = self.state
 
-        def plan_changes() -> logic.ProcessGroupChanges:
-            return logic.plan_supervisord_group_changes(
+        def plan_changes() -> restart_rules.ProcessGroupChanges:
+            return restart_rules.plan_supervisord_group_changes(
                 state.rows,
                 state.unknown_groups,
                 keyless=view.keyless,
@@ -334,7 +337,7 @@ class Watchdog:
 
         if view.keyless:
             state.unknown_groups.clear()  # `certmesh up` may rewrite the configuration
-        if plan_changes() == logic.ProcessGroupChanges() or not self._read_process_table():
+        if plan_changes() == restart_rules.ProcessGroupChanges() or not self._read_process_table():
             return
         plan = plan_changes()
         state.stopped_programs &= {row.program for row in state.rows if row not in plan.to_start}
@@ -360,7 +363,7 @@ class Watchdog:
         state = self.state
         # Use the reported state, so that a broker in its startup backoff is not treated as hung.
         brokers = (line for line in state.reported if line.program == "broker")
-        pid = next((line.pid for line in brokers if line.state in logic.RUNNING_STATES), 0)
+        pid = next((line.pid for line in brokers if line.state in restart_rules.RUNNING_STATES), 0)
         heard_ms = self._client.heard_ms
         is_silent = state.broker.is_waiting and (heard_ms or 0) <= state.broker.since_ms
         activity = read_activity(pid) if pid and is_silent else None
@@ -369,11 +372,15 @@ class Watchdog:
         if not is_hung or not self._read_process_table():
             return
         for row in state.rows:
-            if row.program == "broker" and row.pid == pid and row.state in logic.RUNNING_STATES:
+            if (
+                row.program == "broker"
+                and row.pid == pid
+                and row.state in restart_rules.RUNNING_STATES
+            ):
                 self._kill_process_group(row, now_ms - state.broker.since_ms)
         state.broker = BrokerLiveness()
 
-    def _kill_process_group(self, row: logic.ProcessInfo, silent_ms: int) -> None:
+    def _kill_process_group(self, row: restart_rules.ProcessInfo, silent_ms: int) -> None:
         """Kill the whole process group, so that a hung hook does not outlive its worker."""
         log(EventName.WORKER_KILLED, program=row.program, victim=row.pid, silent_ms=silent_ms)
         self.state.kill_reasons[row.pid] = f"{KILLED_UNRESPONSIVE} {silent_ms / 1000:.1f} s"
@@ -435,7 +442,9 @@ def _run_until_stopped(
         events = listener.read_events() if listener.source in ready else ()
         names = [event.name for event in events]
         state = watchdog.state
-        in_transition = state.stopping or logic.has_pending_process_state_change(names, state.rows)
+        in_transition = state.stopping or restart_rules.has_pending_process_state_change(
+            names, state.rows
+        )
         if (
             exit_watcher.record_exited_processes(ready)
             or exit_watcher.is_unsupported
@@ -443,7 +452,7 @@ def _run_until_stopped(
         ):
             ticker.start_wakeup_burst()
             watchdog.start_frequent_checks(boottime_ms())
-        if logic.SHUTDOWN_EVENT in names:
+        if restart_rules.SHUTDOWN_EVENT in names:
             watchdog.handle_supervisord_shutdown(boottime_ms())
         watchdog.run_iteration(boottime_ms(), hinted=bool(events))
         exit_watcher.set_watched_pids(row.pid for row in watchdog.state.rows if row.pid)
@@ -452,12 +461,12 @@ def _run_until_stopped(
 
 
 def _log_restarts(
-    before: dict[str, logic.ProcessInstance],
-    after: dict[str, logic.ProcessInstance],
+    before: dict[str, restart_rules.ProcessInstance],
+    after: dict[str, restart_rules.ProcessInstance],
     exits: dict[str, report.ExitRecord],
 ) -> None:
     for program, instance in after.items():
-        if instance.restarts > before.get(program, logic.ProcessInstance()).restarts:
+        if instance.restarts > before.get(program, restart_rules.ProcessInstance()).restarts:
             last_exit = exits.get(program)
             log(
                 EventName.WORKER_RESTARTED,

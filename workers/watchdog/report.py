@@ -8,11 +8,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
-from broker.runtime.exit_history import ProcessExit
-from broker.runtime.restart_backoff import ProcessStartRecord
-from broker.units import Millis, UnixSeconds
+from broker.common.runtime.exit_history import ProcessExit
+from broker.common.runtime.restart_backoff import ProcessStartRecord
+from broker.common.units import Millis, UnixSeconds
 from broker.wire.watchdog import SupervisedProcessEntry
-from workers.watchdog import logic
+from workers.watchdog import restart_rules
 
 UNKNOWN_EXIT = "exit status unknown"
 BACKOFF = "BACKOFF"
@@ -27,11 +27,13 @@ class ExitRecord(msgspec.Struct, frozen=True):
 
 
 def has_unrecorded_exit(
-    row: logic.ProcessInfo, instance: logic.ProcessInstance | None, last_exit: ExitRecord | None
+    row: restart_rules.ProcessInfo,
+    instance: restart_rules.ProcessInstance | None,
+    last_exit: ExitRecord | None,
 ) -> bool:
     """Return whether this instance has exited and the exit is not recorded yet."""
     if instance is None or not instance.pid:
-        return row.pid == 0 and row.state not in logic.RUNNING_STATES and last_exit is None
+        return row.pid == 0 and row.state not in restart_rules.RUNNING_STATES and last_exit is None
     return row.pid != instance.pid and (last_exit is None or last_exit.pid != instance.pid)
 
 
@@ -47,10 +49,10 @@ class ProcessSnapshot(msgspec.Struct, frozen=True):
         registered_pids: The PIDs that have registered with a broker.
     """
 
-    rows: tuple[logic.ProcessInfo, ...]
-    instances: Mapping[str, logic.ProcessInstance]
+    rows: tuple[restart_rules.ProcessInfo, ...]
+    instances: Mapping[str, restart_rules.ProcessInstance]
     exits: Mapping[str, ExitRecord]
-    repairs: Mapping[str, logic.FatalRestartSchedule] = msgspec.field(default_factory=dict)
+    repairs: Mapping[str, restart_rules.FatalRestartSchedule] = msgspec.field(default_factory=dict)
     starts: Mapping[str, ProcessStartRecord] = msgspec.field(default_factory=dict)
     registered_pids: Collection[int] = ()
 
@@ -59,11 +61,13 @@ class ProcessSnapshot(msgspec.Struct, frozen=True):
         return tuple(self._build_process_report_entry(row, now_ms) for row in self.rows)
 
     def _build_process_report_entry(
-        self, row: logic.ProcessInfo, now_ms: Millis
+        self, row: restart_rules.ProcessInfo, now_ms: Millis
     ) -> SupervisedProcessEntry:
         instance, last_exit = self.instances[row.program], self.exits.get(row.program)
         start, repair = self.starts.get(row.program), self.repairs.get(row.program)
-        backoff_ms = start.wait_ms(now_ms) if start and row.state in logic.RUNNING_STATES else 0
+        backoff_ms = (
+            start.wait_ms(now_ms) if start and row.state in restart_rules.RUNNING_STATES else 0
+        )
         next_start_ms = backoff_ms or None
         if repair is not None and row.state == "FATAL":
             next_start_ms = max(0, repair.due_ms - now_ms)

@@ -7,10 +7,14 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from broker.runtime.watchdog_state import RestartCount, read_restart_counts, write_restart_counts
-from broker.units import Millis, UnixSeconds
-from workers.watchdog.logic import ProcessInstance
+from broker.common.runtime.watchdog_state import (
+    RestartCount,
+    read_restart_counts,
+    write_restart_counts,
+)
+from broker.common.units import Millis, UnixSeconds
 from workers.watchdog.report import ExitRecord
+from workers.watchdog.restart_rules import ProcessInstance
 
 
 class RestartCountStore:

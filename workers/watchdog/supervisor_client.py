@@ -7,10 +7,10 @@ restarts. Every call has a timeout, because the watchdog must never hang.
 from pathlib import Path
 from typing import Any
 
-from broker.errors import UnavailableError
-from broker.runtime import xmlrpc
+from broker.common.errors import UnavailableError
+from broker.common.runtime import xmlrpc
 from broker.wire.watchdog import is_dormant
-from workers.watchdog.logic import ProcessInfo
+from workers.watchdog.restart_rules import ProcessInfo
 
 CALL_S_MAX = 2.0
 

@@ -9,8 +9,8 @@ import contextlib
 import os
 import threading
 
-from broker.clock import boottime_ms
-from broker.runtime.exit_codes import Exit
+from broker.common.clock import boottime_ms
+from broker.common.runtime.exit_codes import Exit
 
 TICK_S = 0.05
 IDLE_INTERVAL_S = 10.0

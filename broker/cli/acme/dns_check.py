@@ -6,10 +6,10 @@ fails.
 
 from collections.abc import Iterator
 
-from broker.display.acme_address import DEFAULT_ACME_PORT
-from broker.display.dns_records import format_address_record
-from broker.host.addresses import normalize_ip, resolve_name
-from broker.settings.advertised_addresses import filter_ip_literals
+from broker.common.display.acme_address import DEFAULT_ACME_PORT
+from broker.common.display.dns_records import format_address_record
+from broker.common.host.addresses import normalize_ip, resolve_name
+from broker.common.settings.advertised_addresses import filter_ip_literals
 from broker.wire.acme import ACMEEndpointsView
 
 DNSProblem = tuple[str, str]

@@ -15,10 +15,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from broker import errors
 from broker.cli.api import exchange
 from broker.cli.terminal.progress import show_progress
-from broker.clock import boottime_ms
+from broker.common import errors
+from broker.common.clock import boottime_ms
 from broker.wire import api, reasons
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.operator_names import OPERATOR_HEADER, validate_operator_name

@@ -13,8 +13,8 @@ import msgspec
 from typing_extensions import override
 
 from broker.cli.api.client import OK_STATUSES, build_error_from_response, connect_unix_socket
-from broker.clock import boottime_ms
-from broker.errors import MalformedMessageError, MeshError
+from broker.common.clock import boottime_ms
+from broker.common.errors import MalformedMessageError, MeshError
 from broker.wire.audit import AuditLogEntry
 
 READ_TIMEOUT_S = 30.0

@@ -1,7 +1,7 @@
 """End a person's access with single requests, because a primary on 0.4.0 lacks `EndAccess`."""
 
 from broker.cli.api.client import APIClient
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.access import AccessKind
 from broker.wire.api import APIRequest, R
 from broker.wire.enforcement import ListAccess

@@ -15,8 +15,8 @@ from typing_extensions import override
 from broker.cli.api.client import APIClient
 from broker.cli.terminal import user_input
 from broker.cli.user_files import expand_user_path
-from broker.errors import BadCredentialError, FileRejectedError, MeshError, UnavailableError
-from broker.text import decode_text, remove_whitespace
+from broker.common.errors import BadCredentialError, FileRejectedError, MeshError, UnavailableError
+from broker.common.text import decode_text, remove_whitespace
 from broker.wire.base import RedactedRepr
 
 SOCKET_PREFIX = "unix:"

@@ -8,8 +8,8 @@ from urllib.parse import urlencode
 from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient, quote_path_segment
-from broker.deploy.service import ServiceCertificateConfig
-from broker.errors import MalformedMessageError, NotFoundError, NotPrimaryError
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.errors import MalformedMessageError, NotFoundError, NotPrimaryError
 from broker.wire import guests as wire
 from broker.wire.deployments import Deployment, DeploymentsView
 

@@ -7,7 +7,7 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.errors import MeshError, NotPrimaryError
+from broker.common.errors import MeshError, NotPrimaryError
 from broker.wire import access as wire
 from broker.wire.api import APIRequest
 from broker.wire.base import Reply

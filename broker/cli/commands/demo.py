@@ -1,4 +1,4 @@
-"""`certmesh demo`: parse the options and run the demo in `broker.demo`."""
+"""`certmesh demo`: parse the options and run the demo in `broker.cli.demo`."""
 
 import importlib
 from typing import Any
@@ -8,7 +8,7 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 
-DEMO_MODULE = "broker.demo"
+DEMO_MODULE = "broker.cli.demo"
 
 
 @click.command(cls=CommandWithGlobalOptions, as_owner=False)

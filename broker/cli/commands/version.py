@@ -11,8 +11,8 @@ import zmq
 import broker
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.runtime import bundle
-from broker.runtime.version import UNKNOWN, get_installed_version
+from broker.common.runtime import bundle
+from broker.common.runtime.version import UNKNOWN, get_installed_version
 from broker.wire.codec import WIRE_VERSION
 
 COMMIT_PREFIX_LENGTH = 12
@@ -47,7 +47,7 @@ def collect_versions() -> dict[str, str | int]:
 
 def read_commit(root: Path) -> str:
     """Return the commit that contrib/build_hook.py recorded, else the checkout's, or `UNKNOWN`."""
-    recorded = root / "broker/runtime/COMMIT"
+    recorded = root / "broker/common/runtime/COMMIT"
     try:
         if recorded.exists():
             return recorded.read_text(encoding="ascii").strip()

@@ -7,9 +7,9 @@ from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.readiness import accepts_tcp_connections, is_mesh_port_reachable
-from broker.errors import MeshError
-from broker.settings.advertised_addresses import join_host_port
-from broker.text import abbreviate_list
+from broker.common.errors import MeshError
+from broker.common.settings.advertised_addresses import join_host_port
+from broker.common.text import abbreviate_list
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.node import NodeEndpoint
 

@@ -7,13 +7,13 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.display import thresholds
-from broker.display.duration import format_time_left
-from broker.errors import MeshError
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.display import thresholds
+from broker.common.duration import format_time_left
+from broker.common.errors import MeshError
 from broker.wire.authority import GetCAInfo
 
 NAME = "CA"

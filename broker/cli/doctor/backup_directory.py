@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.service import backup_directory
-from broker.errors import SettingsError
+from broker.common.errors import SettingsError
 
 NAME = "disk"
 

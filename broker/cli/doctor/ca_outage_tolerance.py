@@ -6,12 +6,12 @@ from pathlib import Path
 from cryptography import x509
 from msgspec.structs import replace
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.display.duration import format_age, format_duration
-from broker.display.formatting import format_expiry
-from broker.units import UnixSeconds
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.display.formatting import format_expiry
+from broker.common.duration import format_age, format_duration
+from broker.common.units import UnixSeconds
 from broker.wire.expiry_dates import CRL_PARTS, ExpiryDates, find_earliest_expiry
 
 NAME = "survival"

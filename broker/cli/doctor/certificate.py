@@ -13,13 +13,13 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
 from broker.cli.doctor import health
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node import certificates
-from broker.display.duration import format_duration, format_time_left
-from broker.display.formatting import short_serial
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.display.formatting import short_serial
+from broker.common.duration import format_duration, format_time_left
 from broker.wire.node import Membership
 from broker.wire.problems import HealthProblem
 

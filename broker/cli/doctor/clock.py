@@ -13,10 +13,10 @@ import msgspec
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.clock import wall_clock_s
-from broker.display.duration import format_duration
-from broker.host.container import is_in_container
-from broker.host.remote_clock import fetch_remote_time
+from broker.common.clock import wall_clock_s
+from broker.common.duration import format_duration
+from broker.common.host.container import is_in_container
+from broker.common.host.remote_clock import fetch_remote_time
 from broker.wire.node import Membership, NodeEndpoint
 
 NAME = "clock"

@@ -16,11 +16,11 @@ from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.settings_backup import load_valid_part_of_settings
-from broker.clock import wall_clock_s
-from broker.errors import MeshError, SettingsError, UnavailableError
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import load_settings
-from broker.settings.sections import Settings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError, SettingsError, UnavailableError
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import load_settings
+from broker.common.settings.sections import Settings
 from broker.wire import api
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, StatusView

@@ -7,7 +7,7 @@ from urllib.parse import urlsplit
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.crl_url import find_crl_download_problem
-from broker.text import abbreviate_list
+from broker.common.text import abbreviate_list
 
 NAME = "crl-url"
 ADDRESSES_MAX = 8
@@ -18,7 +18,7 @@ def check_crl_distribution_point(node: DoctorContext) -> Iterator[Finding]:
     from cryptography import x509  # noqa: PLC0415 (slow import)
     from cryptography.hazmat.primitives.serialization import Encoding  # noqa: PLC0415
 
-    from broker.certfiles.ca_certificate import get_crl_url  # noqa: PLC0415
+    from broker.common.certfiles.ca_certificate import get_crl_url  # noqa: PLC0415
 
     if node.live_certificate_dir is None:
         return

@@ -9,8 +9,8 @@ import msgspec
 from broker.cli.doctor import backup_directory
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.display.formatting import format_size
-from broker.text import abbreviate_list
+from broker.common.display.formatting import format_size
+from broker.common.text import abbreviate_list
 
 NAME = "disk"
 LOW_BYTES = 512 * 1024 * 1024

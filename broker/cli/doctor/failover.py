@@ -7,12 +7,12 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.options import LOCALHOST, derive_node_name_from_hostname
 from broker.cli.node.readiness import is_mesh_port_reachable
-from broker.display import standby_text, survival
-from broker.display.formatting import format_count
-from broker.display.rejoin_hint import describe_rejection, format_rejoin_hint, is_named_after
-from broker.errors import MeshError
-from broker.settings.advertised_addresses import join_host_port
-from broker.text import abbreviate_list
+from broker.common.display import standby_text, survival
+from broker.common.display.formatting import format_count
+from broker.common.display.rejoin_hint import describe_rejection, format_rejoin_hint, is_named_after
+from broker.common.errors import MeshError
+from broker.common.settings.advertised_addresses import join_host_port
+from broker.common.text import abbreviate_list
 from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 

@@ -13,12 +13,12 @@ import msgspec
 from broker.cli.doctor import finding
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.service import account, control
-from broker.errors import SettingsError
-from broker.runtime.files import is_group_shared_directory
-from broker.runtime.paths import Paths
-from broker.runtime.unsafe_dirs import reject_dirs_other_users_could_create
-from broker.settings.sections import Settings
-from broker.text import abbreviate_list
+from broker.common.errors import SettingsError
+from broker.common.runtime.files import is_group_shared_directory
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.unsafe_dirs import reject_dirs_other_users_could_create
+from broker.common.settings.sections import Settings
+from broker.common.text import abbreviate_list
 
 NAME = "files"
 KEY_FILE_NAMES = ("key.pem", "privkey.pem", "combined.pem")

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.terminal.check_output import State
-from broker.display import health
-from broker.display.dns_records import OMITS_STANDBY
+from broker.common.display import health
+from broker.common.display.dns_records import OMITS_STANDBY
 from broker.wire.problems import Action, HealthProblem, ProblemCode
 
 NAME = "health"

@@ -9,8 +9,8 @@ from broker.cli.node.hook_runs import describe_failure, read_runs_of_current_hoo
 from broker.cli.service import hook_problems
 from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.hook_problems import HookProblem
-from broker.display.duration import format_age
-from broker.settings.hooks import STAGES, list_hook_executables, list_non_executable_hooks
+from broker.common.duration import format_age
+from broker.common.settings.hooks import STAGES, list_hook_executables, list_non_executable_hooks
 from broker.wire.console_api import HookRun
 
 LINE_LENGTH_MAX = 200

@@ -7,7 +7,7 @@ import msgspec
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, run_python_module_in_subprocess
-from broker.errors import ErrorCode
+from broker.common.errors import ErrorCode
 from broker.wire.audit import AuditVerificationResult
 
 NAME = "ledger"

@@ -6,7 +6,7 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.terminal.check_output import State
-from broker.runtime.heap_sharing import HeapSharing
+from broker.common.runtime.heap_sharing import HeapSharing
 
 NAME = "memory"
 _DESCRIPTIONS: dict[HeapSharing | None, tuple[State, str]] = {

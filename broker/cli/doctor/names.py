@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node import service_dns
-from broker.display import wildcards
-from broker.host import service_files
+from broker.common.display import wildcards
+from broker.common.host import service_files
 
 NAME = "names"
 

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.runtime import bundle, openssl_support
+from broker.common.runtime import bundle, openssl_support
 
 NAME = "package"
 HINT = "install a newer package, or build one: make lock; make dist REVISION=N"

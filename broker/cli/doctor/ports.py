@@ -14,12 +14,12 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_leaf_from_probe_target, read_leaf_summary
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
-from broker.errors import MeshError
-from broker.host import container
-from broker.host.addresses import detect_addresses, is_local_address
-from broker.settings import advertised_addresses
-from broker.settings.probe_target import TLSProbeTarget
-from broker.text import abbreviate_list
+from broker.common.errors import MeshError
+from broker.common.host import container
+from broker.common.host.addresses import detect_addresses, is_local_address
+from broker.common.settings import advertised_addresses
+from broker.common.settings.probe_target import TLSProbeTarget
+from broker.common.text import abbreviate_list
 
 PROC_TCP_TABLES = ("/proc/net/tcp", "/proc/net/tcp6")
 LISTENING = "0A"

@@ -11,9 +11,9 @@ from broker.cli.node.reload_plan import find_programs_with_stale_settings
 from broker.cli.node.supervisor import NOT_RUNNING_STATES, Supervisor
 from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.cli.service import control
-from broker.display.duration import format_age, format_duration
-from broker.errors import MeshError
-from broker.text import abbreviate_list
+from broker.common.duration import format_age, format_duration
+from broker.common.errors import MeshError
+from broker.common.text import abbreviate_list
 from broker.wire.node import ListWorkers, WorkersView
 
 NAME = "processes"

@@ -13,7 +13,7 @@ from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
 from broker.cli.terminal.check_output import State
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.settings.sections import HookSettings
+from broker.common.settings.sections import HookSettings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.renewal import CRL_REISSUE_BITS
 

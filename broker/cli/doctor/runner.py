@@ -29,7 +29,7 @@ from broker.cli.doctor import (
 )
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 
 CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProxyType(
     {

@@ -7,7 +7,6 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from broker.certfiles import chain_check
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.certificates import fetch_chain, parse_peer_leaf, read_leaf_summary
@@ -15,15 +14,16 @@ from broker.cli.node.privileges import ACCOUNT, run_as_root_if_started_as_root
 from broker.cli.node.timer import read_sync_timer_interval_s
 from broker.cli.service import unit_warnings
 from broker.cli.terminal.check_output import State
-from broker.clock import wall_clock_s
-from broker.deploy import container_lookup
-from broker.deploy.service import ServiceCertificateConfig, list_configs
-from broker.display.formatting import short_serial
-from broker.display.health import is_listed_as_request
-from broker.errors import MalformedMessageError, PeerUnreachableError
-from broker.host import service_files
-from broker.runtime import process_handle
-from broker.settings.probe_target import parse_tls_probe_target
+from broker.common.certfiles import chain_check
+from broker.common.clock import wall_clock_s
+from broker.common.deploy import container_lookup
+from broker.common.deploy.service import ServiceCertificateConfig, list_configs
+from broker.common.display.formatting import short_serial
+from broker.common.display.health import is_listed_as_request
+from broker.common.errors import MalformedMessageError, PeerUnreachableError
+from broker.common.host import service_files
+from broker.common.runtime import process_handle
+from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 
 NAME = "served"

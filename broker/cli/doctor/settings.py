@@ -7,8 +7,8 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node import settings_link
 from broker.cli.node.supervisor import Supervisor
-from broker.errors import MeshError, SettingsError
-from broker.settings.loading import check_address_lists
+from broker.common.errors import MeshError, SettingsError
+from broker.common.settings.loading import check_address_lists
 
 NAME = "settings"
 

@@ -10,9 +10,9 @@ from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.ssh import client, config, server
-from broker.errors import ConflictError
-from broker.host import openssh, sshd, sshd_usage
-from broker.host.openssh import SSHServer, SSHSetup
+from broker.common.errors import ConflictError
+from broker.common.host import openssh, sshd, sshd_usage
+from broker.common.host.openssh import SSHServer, SSHSetup
 from broker.wire.ssh import GetSSHTrust
 
 NAME = "ssh"

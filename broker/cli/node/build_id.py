@@ -4,8 +4,8 @@ import functools
 import hashlib
 from pathlib import Path
 
-from broker.runtime import bundle
-from broker.runtime.version import get_installed_version
+from broker.common.runtime import bundle
+from broker.common.runtime.version import get_installed_version
 
 PACKAGES = ("broker", "workers")
 DIGITS = 12

@@ -9,7 +9,7 @@ import msgspec
 
 from broker.cli.context import CLIContext
 from broker.cli.terminal.prompt import ask_text
-from broker.errors import MeshExistsError
+from broker.common.errors import MeshExistsError
 from broker.wire.hostname import normalize_dns_name
 
 NO_DOMAIN = "none"
@@ -68,7 +68,7 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
         return
     from cryptography import x509  # noqa: PLC0415 (takes 0.1 s and few commands need it)
 
-    from broker.certfiles import ca_certificate  # noqa: PLC0415 (as above)
+    from broker.common.certfiles import ca_certificate  # noqa: PLC0415 (as above)
 
     try:
         root, issuing = (

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from broker.errors import FileRejectedError, MalformedMessageError, PeerUnreachableError
-from broker.settings.probe_target import TLSProbeTarget
+from broker.common.errors import FileRejectedError, MalformedMessageError, PeerUnreachableError
+from broker.common.settings.probe_target import TLSProbeTarget
 from broker.wire.json_files import decode_json
 
 if TYPE_CHECKING:
@@ -54,8 +54,8 @@ def filter_names_permitted_by_chain(path: Path, names: Iterable[str]) -> list[st
     """
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.certfiles.chain_check import is_name_permitted  # noqa: PLC0415 (slow import)
-    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.chain_check import is_name_permitted  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
 
     try:
         chain = x509.load_pem_x509_certificates(path.read_bytes())
@@ -73,7 +73,7 @@ def read_leaf_summary(path: Path) -> LeafSummary:
     """
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
 
     try:
         return summarize_certificate(x509.load_pem_x509_certificate(path.read_bytes()))
@@ -89,7 +89,7 @@ def summarize_file(content: bytes, name: str) -> LeafSummary:
     """
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.certfiles import contents, loader  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles import contents, loader  # noqa: PLC0415 (slow import)
 
     found = loader.load_pki_file(content, name).certificates
     if not found:
@@ -123,7 +123,7 @@ def fetch_chain(target: TLSProbeTarget, server_name: str, timeout_s: float) -> t
     """Fetch the DER certificates that a target presents, or raise `PeerUnreachableError`."""
     import ssl  # noqa: PLC0415 (slow import)
 
-    from broker.host.tls_probe import fetch_certificate_chain  # noqa: PLC0415 (slow import)
+    from broker.common.host.tls_probe import fetch_certificate_chain  # noqa: PLC0415 (slow import)
 
     endpoint = f"{target.host}:{target.port}"
     try:
@@ -147,7 +147,7 @@ def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:
     """
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
 
     try:
         return summarize_certificate(x509.load_der_x509_certificate(der))
@@ -160,7 +160,7 @@ def parse_peer_leaf(der: bytes, endpoint: str) -> LeafSummary:
 def _get_subject_alt_names(certificate: "Certificate") -> tuple[str, ...]:
     from cryptography import x509  # noqa: PLC0415 (slow import)
 
-    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415 (slow import)
 
     try:
         sans = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

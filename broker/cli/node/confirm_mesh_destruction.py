@@ -4,8 +4,13 @@ import click
 
 from broker.cli.context import CLIContext
 from broker.cli.terminal.prompt import require_interactive_terminal
-from broker.display.formatting import escape_for_terminal
-from broker.errors import ConflictError, LedgerDamagedError, MalformedMessageError, NoMeshError
+from broker.common.display.formatting import escape_for_terminal
+from broker.common.errors import (
+    ConflictError,
+    LedgerDamagedError,
+    MalformedMessageError,
+    NoMeshError,
+)
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 

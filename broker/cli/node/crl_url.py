@@ -41,8 +41,8 @@ def find_crl_download_problem(crl_url: str, issuing: bytes, address: str = "") -
 
     from cryptography import x509  # noqa: PLC0415
 
-    from broker.certfiles.ca_certificate import build_crl_url_for_issuer  # noqa: PLC0415
-    from broker.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415
+    from broker.common.certfiles.ca_certificate import build_crl_url_for_issuer  # noqa: PLC0415
+    from broker.common.certfiles.x509_fields import PARSE_ERRORS  # noqa: PLC0415
 
     issuer = x509.load_der_x509_certificate(issuing)
     key_id = issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest

@@ -13,14 +13,14 @@ from broker.cli.node.subprocesses import run_broker_subcommand
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
 from broker.cli.terminal.prompt import PromptOptions
 from broker.cli.user_files import check_new_file_can_be_created, switch_to_user_who_can_create_file
-from broker.errors import FileRejectedError, StorageError
-from broker.runtime.files import create_and_fsync_file
-from broker.runtime.paths import Paths
+from broker.common.errors import FileRejectedError, StorageError
+from broker.common.runtime.files import create_and_fsync_file
+from broker.common.runtime.paths import Paths
 from broker.wire.base import RedactedRepr
 from broker.wire.cross_sign_and_migrate import CrossSignCSRParams, CrossSignCSRResult
 
 if TYPE_CHECKING:
-    from broker.certfiles.contents import PKIFileContents
+    from broker.common.certfiles.contents import PKIFileContents
 
 T = TypeVar("T")
 PASSWORD_FLAG = "--root-password-file"
@@ -163,7 +163,7 @@ def cross_cert_allows_client_auth(signed: tuple[bytes, ...], root_pem: str) -> b
     """Return whether a cross-certificate has no EKU limit and so is also valid for clients."""
     from cryptography import x509  # noqa: PLC0415 (as above)
 
-    from broker.certfiles.x509_fields import load_third_party_certificate  # noqa: PLC0415 (as above)
+    from broker.common.certfiles.x509_fields import load_third_party_certificate  # noqa: PLC0415 (as above)
 
     root_key = x509.load_pem_x509_certificate(root_pem.encode()).public_key()
     certificates = [load_third_party_certificate(der) for der in signed]

@@ -30,21 +30,21 @@ from pathlib import Path
 import msgspec
 
 from broker.cli.node.supervisor import Supervisor
-from broker.errors import MeshError, SettingsError
-from broker.host.service_files import SERVICES_DIR
-from broker.runtime import process_handle
-from broker.runtime.files import (
+from broker.common.errors import MeshError, SettingsError
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.runtime import process_handle
+from broker.common.runtime.files import (
     DIRECTORY_MODE,
     SHARED_DIRECTORY_MODE,
     SHARED_FILE_MODE,
     ensure_private_directory,
 )
-from broker.runtime.paths import Paths
-from broker.runtime.privileges import FIRST_UNPRIVILEGED_PORT
-from broker.runtime.restart_backoff import DIRECTORY as STARTS
-from broker.settings import users
-from broker.settings.sections import Settings
-from broker.settings.shared import read_file
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.privileges import FIRST_UNPRIVILEGED_PORT
+from broker.common.runtime.restart_backoff import DIRECTORY as STARTS
+from broker.common.settings import users
+from broker.common.settings.sections import Settings
+from broker.common.settings.shared import read_file
 from broker.wire.ids import Service
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
@@ -248,7 +248,7 @@ def _check_user_can_run_certmesh(user: users.UnixAccount, paths: Paths) -> None:
             quickly.
     """
     # Mirror the import and the file access of `python -m broker`.
-    program = f"import broker.runtime.main; open({str(paths.settings)!r}).close()"
+    program = f"import broker.common.runtime.main; open({str(paths.settings)!r}).close()"
     try:
         process = subprocess.run(  # noqa: S603 (our own interpreter)
             [sys.executable, "-P", "-c", program],

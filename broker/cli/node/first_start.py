@@ -17,10 +17,10 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.node.subprocesses import HelperProcessErrorOutput
 from broker.cli.terminal import user_input
-from broker.clock import boottime_ms
-from broker.errors import MeshError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.signals import StopSignal
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.signals import StopSignal
 from broker.wire.problems import ProblemCode
 
 INVITE_FILE_VARIABLE = "CERTMESH_INVITE_FILE"

@@ -19,12 +19,12 @@ from broker.cli.context import SETTINGS_FILE
 from broker.cli.node import settings_file
 from broker.cli.node.supervisord_conf import SUPERVISORD_CONF, write_supervisord_conf
 from broker.cli.settings_storage import write_settings_file
-from broker.errors import ConflictError, MeshExistsError, SettingsError
-from broker.runtime.files import ensure_private_directory
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import get_setting_types, load_settings, parse_settings
-from broker.settings.sections import Settings
-from broker.settings.values import parse_new_setting
+from broker.common.errors import ConflictError, MeshExistsError, SettingsError
+from broker.common.runtime.files import ensure_private_directory
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import get_setting_types, load_settings, parse_settings
+from broker.common.settings.sections import Settings
+from broker.common.settings.values import parse_new_setting
 
 PRIVATE_UMASK = 0o077
 HEADER = """\

@@ -2,9 +2,9 @@
 
 import contextlib
 
-from broker.errors import MalformedMessageError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.console_api import HookRun
 from broker.wire.json_files import decode_json
 

@@ -12,8 +12,8 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import read_leaf_summary
 from broker.cli.node.home import NODE_NAME_KEY, SettingValues, convert_tuple_to_toml_list
 from broker.cli.node.settings_file import parse_toml, read_settings_text
-from broker.clock import wall_clock_s
-from broker.errors import MeshError, MeshExistsError
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError, MeshExistsError
 from broker.wire.json_files import decode_json
 from broker.wire.mesh_api import InviteTicket
 from broker.wire.node import GetNode, Membership

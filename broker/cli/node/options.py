@@ -12,8 +12,8 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.node.home import SettingValues, parse_setting_options
 from broker.cli.terminal.arguments import HOST
-from broker.host import container
-from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
+from broker.common.host import container
+from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
 from broker.wire.problems import ProblemCode
 
 ENROLL_PORT = 7642

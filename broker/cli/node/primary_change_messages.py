@@ -4,7 +4,7 @@ from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.node.readiness import is_mesh_port_reachable
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.failover import ListStandbys
 from broker.wire.node import GetNode
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import broker
-from broker.errors import SettingsError
+from broker.common.errors import SettingsError
 
 ROOT = 0
 ACCOUNT = "certmesh"

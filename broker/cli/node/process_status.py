@@ -6,13 +6,13 @@ status from either source.
 """
 
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
-from broker.clock import boottime_ms
-from broker.display import vocabulary
-from broker.runtime.exit_history import read_last_exit_of_each_process
-from broker.runtime.paths import Paths
-from broker.runtime.restart_backoff import ProcessStartHistory
-from broker.runtime.watchdog_state import RestartCount, read_restart_counts
-from broker.units import UnixSeconds
+from broker.common.clock import boottime_ms
+from broker.common.display import vocabulary
+from broker.common.runtime.exit_history import read_last_exit_of_each_process
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.restart_backoff import ProcessStartHistory
+from broker.common.runtime.watchdog_state import RestartCount, read_restart_counts
+from broker.common.units import UnixSeconds
 from broker.wire.node import WorkersView, WorkerView, build_unregistered_worker_view
 from broker.wire.watchdog import SupervisedProcessEntry
 

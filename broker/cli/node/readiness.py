@@ -8,10 +8,10 @@ import msgspec
 from broker.cli.api.client import APIClient
 from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
-from broker.errors import MeshError, UnavailableError
-from broker.runtime.paths import Paths
-from broker.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
-from broker.settings.sections import Settings
+from broker.common.errors import MeshError, UnavailableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.advertised_addresses import WILDCARD_ADDRESSES, join_host_port
+from broker.common.settings.sections import Settings
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, ListWorkers, NodeEndpoint, NodeView, WorkerView
 from broker.wire.watchdog import KEY_HOLDER_GROUPS

@@ -11,9 +11,9 @@ from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import check_process_users_match_settings
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.terminal.prompt import ask_yes_no
-from broker.clock import boottime_ms
-from broker.errors import ConflictError, MeshError
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import ConflictError, MeshError
+from broker.common.units import Millis
 from broker.wire.authority import GetCAInfo
 from broker.wire.ids import Service
 from broker.wire.key_slots import UNATTENDED_SLOT_KINDS

@@ -17,15 +17,18 @@ from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.clock import boottime_ms
-from broker.errors import InternalError, MeshError, SettingsError
-from broker.host.addresses import resolve_wildcard_bind_address
-from broker.runtime.paths import Paths
-from broker.runtime.restart_backoff import ProcessStartHistory, compute_settings_section_checksums
-from broker.settings import shared
-from broker.settings.probe_target import PORT_MAX
-from broker.settings.sections import Settings
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import InternalError, MeshError, SettingsError
+from broker.common.host.addresses import resolve_wildcard_bind_address
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.restart_backoff import (
+    ProcessStartHistory,
+    compute_settings_section_checksums,
+)
+from broker.common.settings import shared
+from broker.common.settings.probe_target import PORT_MAX
+from broker.common.settings.sections import Settings
+from broker.common.units import Millis
 from broker.wire.ids import Service
 from broker.wire.node import ListWorkers
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, ON_DEMAND_GROUPS

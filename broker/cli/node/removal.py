@@ -3,8 +3,8 @@
 from contextlib import suppress
 
 from broker.cli.context import CLIContext
-from broker.display.rejoin_hint import describe_rejection
-from broker.errors import MeshError
+from broker.common.display.rejoin_hint import describe_rejection
+from broker.common.errors import MeshError
 from broker.wire.node import GetNode
 from broker.wire.problems import ProblemCode
 

@@ -11,14 +11,14 @@ from typing import NamedTuple
 import msgspec
 
 from broker.cli.node.certificates import read_leaf_summary, read_leaf_use
-from broker.deploy.service import list_configs
-from broker.display import wildcards
-from broker.display.dns_records import format_address_record
-from broker.host import resolver
-from broker.host.addresses import detect_addresses, is_local_address, normalize_ip
-from broker.settings.advertised_addresses import choose_advertised_addresses, is_routable
-from broker.settings.probe_target import WILDCARD_LABEL, parse_tls_probe_target
-from broker.settings.sections import Settings
+from broker.common.deploy.service import list_configs
+from broker.common.display import wildcards
+from broker.common.display.dns_records import format_address_record
+from broker.common.host import resolver
+from broker.common.host.addresses import detect_addresses, is_local_address, normalize_ip
+from broker.common.settings.advertised_addresses import choose_advertised_addresses, is_routable
+from broker.common.settings.probe_target import WILDCARD_LABEL, parse_tls_probe_target
+from broker.common.settings.sections import Settings
 from broker.wire.hostname import is_ip_address
 
 MDNS_SUFFIX = ".local"

@@ -22,11 +22,11 @@ from broker.cli.node.reload import (
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.settings_storage import write_settings_file
-from broker.errors import ConflictError, MeshError, SettingsError
-from broker.runtime import locks
-from broker.runtime.paths import resolve_node_paths
-from broker.settings import loading
-from broker.settings.sections import Settings
+from broker.common.errors import ConflictError, MeshError, SettingsError
+from broker.common.runtime import locks
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings import loading
+from broker.common.settings.sections import Settings
 from broker.wire.problems import ProblemCode
 
 

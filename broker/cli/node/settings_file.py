@@ -18,11 +18,11 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from broker.display.duration import Duration, format_duration_exact
-from broker.errors import SettingsError
-from broker.settings import toml_parsing
-from broker.settings.hooks import RELOAD_EVENTS
-from broker.settings.sections import HookSettings, Settings
+from broker.common.duration import Duration, format_duration_exact
+from broker.common.errors import SettingsError
+from broker.common.settings import toml_parsing
+from broker.common.settings.hooks import RELOAD_EVENTS
+from broker.common.settings.sections import HookSettings, Settings
 
 EDITS_MAX = 500
 """The number of candidate edits to try (about a second) before asking the user to edit by hand."""

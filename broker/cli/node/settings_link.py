@@ -5,7 +5,7 @@ import shlex
 from pathlib import Path
 
 from broker.cli.node.supervisor import Supervisor
-from broker.errors import SettingsError
+from broker.common.errors import SettingsError
 
 _HIDING_SOURCES = ("/systemd/inaccessible/", "/systemd-private-")
 """What systemd mounts over a directory for ProtectHome and for PrivateTmp."""

@@ -4,10 +4,10 @@ import contextlib
 
 from broker.cli.context import CLIContext
 from broker.cli.terminal.pki_input import read_cert_key_or_csr_file
-from broker.errors import SettingsError
-from broker.runtime.secret_file import SECRET_BYTES_MAX
-from broker.settings import shared
-from broker.text import EncodingError, decode_text
+from broker.common.errors import SettingsError
+from broker.common.runtime.secret_file import SECRET_BYTES_MAX
+from broker.common.settings import shared
+from broker.common.text import EncodingError, decode_text
 from broker.wire.sharing import FILE_BYTES_MAX, FeatureChange
 
 

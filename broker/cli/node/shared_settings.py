@@ -16,9 +16,15 @@ from broker.cli.node import settings_change, settings_file
 from broker.cli.node.supervisor import Supervisor
 from broker.cli.settings_backup import back_up_settings
 from broker.cli.terminal.polling import poll_until_result_or_timeout
-from broker.errors import ConflictError, DeadlineError, MeshError, NotFoundError, NotPrimaryError
-from broker.settings import loading, shared
-from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.common.errors import (
+    ConflictError,
+    DeadlineError,
+    MeshError,
+    NotFoundError,
+    NotPrimaryError,
+)
+from broker.common.settings import loading, shared
+from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 from broker.wire.problems import ProblemCode
 from broker.wire.sharing import (
     FeatureChange,

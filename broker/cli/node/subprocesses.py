@@ -17,9 +17,9 @@ import msgspec
 
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal.progress import show_progress
-from broker.errors import ErrorCode, InternalError, MeshError, map_error_codes_to_classes
-from broker.runtime.files import FILE_MODE
-from broker.runtime.paths import Paths
+from broker.common.errors import ErrorCode, InternalError, MeshError, map_error_codes_to_classes
+from broker.common.runtime.files import FILE_MODE
+from broker.common.runtime.paths import Paths
 
 T = TypeVar("T")
 TAIL_LINES = 8

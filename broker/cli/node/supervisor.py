@@ -17,12 +17,12 @@ import msgspec
 
 from broker.cli.node.home import PRIVATE_UMASK
 from broker.cli.node.supervisord_conf import list_groups_started_by_watchdog
-from broker.clock import boottime_ms
-from broker.errors import InternalError
-from broker.runtime import heap_sharing, xmlrpc
-from broker.runtime.paths import Paths
-from broker.runtime.process_handle import ProcessHandle
-from broker.runtime.restart_backoff import ProcessStartHistory
+from broker.common.clock import boottime_ms
+from broker.common.errors import InternalError
+from broker.common.runtime import heap_sharing, xmlrpc
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.process_handle import ProcessHandle
+from broker.common.runtime.restart_backoff import ProcessStartHistory
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, get_service_name_for_process_group, is_dormant
 
 RPC_TIMEOUT_S = 5.0

@@ -11,13 +11,13 @@ import sys
 from importlib import resources
 from pathlib import Path
 
-import broker.runtime
+import broker.common.runtime
 from broker.cli.node.build_id import compute_build_id
-from broker.errors import SettingsError
-from broker.runtime.files import write_atomic
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.settings.users import get_account_name_for_program
+from broker.common.errors import SettingsError
+from broker.common.runtime.files import write_atomic
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.settings.users import get_account_name_for_program
 from broker.wire.ids import Service
 from broker.wire.watchdog import (
     EXTRA_GROUP_SUFFIX,
@@ -189,10 +189,10 @@ def _set_program_user(section: str, settings: Settings) -> str:
 
 def read_supervisord_template() -> str:
     """Return the supervisord.conf template that ships with certmesh."""
-    packaged = resources.files(broker.runtime).joinpath(SUPERVISORD_CONF)
+    packaged = resources.files(broker.common.runtime).joinpath(SUPERVISORD_CONF)
     if packaged.is_file():
         return packaged.read_text(encoding="utf-8")
-    checkout = Path(broker.runtime.__file__).parents[2] / SUPERVISORD_CONF
+    checkout = Path(broker.common.runtime.__file__).parents[3] / SUPERVISORD_CONF
     return checkout.read_text(encoding="utf-8")
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from broker.cli.terminal.progress import show_progress
 from broker.cli.user_files import OSUser
-from broker.errors import InternalError
-from broker.host import tools
+from broker.common.errors import InternalError
+from broker.common.host import tools
 
 TOOL_TIMEOUT_S = 120
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

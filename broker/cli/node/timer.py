@@ -20,10 +20,10 @@ import msgspec
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
 from broker.cli.node.subprocesses import HelperProcessErrorOutput, read_log_tail
 from broker.cli.node.supervisor import Supervisor
-from broker.clock import boottime_ms
-from broker.errors import ConflictError, DeadlineError, InternalError
-from broker.runtime.files import FILE_MODE, write_atomic
-from broker.runtime.paths import Paths
+from broker.common.clock import boottime_ms
+from broker.common.errors import ConflictError, DeadlineError, InternalError
+from broker.common.runtime.files import FILE_MODE, write_atomic
+from broker.common.runtime.paths import Paths
 from broker.wire.timer import API_REQUEST_FILE, RUN_VARIABLE, SyncParameters, SyncResult
 
 MODULE = "workers.shared.supervisord.timer_run"

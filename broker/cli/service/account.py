@@ -7,7 +7,7 @@ from shlex import quote
 from broker.cli.node.privileges import ROOT, get_directory_owner
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.service.unit import SystemdUnit
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 
 
 def find_if_locked_out(unit: SystemdUnit | None) -> pwd.struct_passwd | None:

@@ -18,9 +18,9 @@ from broker.cli.node.system_tools import run_system_command
 from broker.cli.service import control, sandbox
 from broker.cli.service.install import build_set_unit_file_step
 from broker.cli.service.unit import SystemdUnit
-from broker.errors import ForbiddenError, SettingsError
-from broker.host import mounts
-from broker.runtime.files import DIRECTORY_MODE
+from broker.common.errors import ForbiddenError, SettingsError
+from broker.common.host import mounts
+from broker.common.runtime.files import DIRECTORY_MODE
 
 SETTING = "backup.directory"
 DROP_IN = "50-backup.conf"

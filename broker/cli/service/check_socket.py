@@ -8,7 +8,7 @@ from pathlib import Path
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.service.install import build_set_unit_file_step
 from broker.cli.service.unit import SystemdUnit
-from broker.settings.advertised_addresses import join_host_port, split_host_and_port
+from broker.common.settings.advertised_addresses import join_host_port, split_host_and_port
 
 FIRST_UNPRIVILEGED_PORT = 1024
 

@@ -11,7 +11,7 @@ from broker.cli.service import account
 from broker.cli.service.install import build_install_steps
 from broker.cli.service.undoable_steps import apply_steps_or_roll_back
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit, is_systemd_running
-from broker.errors import ForbiddenError, InternalError, MeshError, SettingsError
+from broker.common.errors import ForbiddenError, InternalError, MeshError, SettingsError
 
 INACTIVE_STATES = frozenset({"inactive", "failed"})
 STATE_PROPERTIES = "ActiveState,SubState,UnitFileState,Result,ExecMainStatus"

@@ -26,9 +26,9 @@ from broker.cli.service.preflight import is_world_executable
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
 from broker.cli.settings_storage import write_settings_file
-from broker.errors import ConflictError, UnavailableError
-from broker.settings.hooks import STAGES, list_hook_executables
-from broker.settings.sections import HookSettings
+from broker.common.errors import ConflictError, UnavailableError
+from broker.common.settings.hooks import STAGES, list_hook_executables
+from broker.common.settings.sections import HookSettings
 
 UNPRIVILEGED_ADVICE = (
     f"if it also works as {ACCOUNT} in the unit's sandbox, add --unprivileged-hooks; otherwise"

@@ -12,10 +12,10 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.system_tools import TOOL_PATH, build_executable_search_path
 from broker.cli.service import polkit, sandbox
 from broker.cli.service.unit import SystemdUnit
-from broker.display.duration import format_duration_exact
-from broker.errors import ConflictError, UnavailableError
-from broker.settings.hooks import get_default_hook_events
-from broker.settings.sections import HookSettings, NodeSettings, Settings
+from broker.common.duration import format_duration_exact
+from broker.common.errors import ConflictError, UnavailableError
+from broker.common.settings.hooks import get_default_hook_events
+from broker.common.settings.sections import HookSettings, NodeSettings, Settings
 
 SETUID_PROGRAMS = frozenset({"sudo", "doas", "su", "pkexec"})
 GUIDE = 'see "Hooks that need root" in docs/reference/installation.md'

@@ -12,8 +12,8 @@ from broker.cli.node.privileges import ROOT, DirectoryOwner, get_directory_owner
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT, SystemdUnit
-from broker.errors import ConflictError, InternalError
-from broker.runtime.files import DIRECTORY_MODE, write_atomic
+from broker.common.errors import ConflictError, InternalError
+from broker.common.runtime.files import DIRECTORY_MODE, write_atomic
 
 ETC = Path("/etc/certmesh")
 FILE_MODE = 0o644

@@ -17,7 +17,6 @@ from urllib.parse import quote
 
 import msgspec
 
-from broker import errors
 from broker.cli.node.privileges import ROOT, run_as_root_if_started_as_root
 from broker.cli.node.system_tools import (
     TOOL_PATH,
@@ -26,9 +25,10 @@ from broker.cli.node.system_tools import (
     run_system_command,
 )
 from broker.cli.service.unit import ROOT_VARIABLE, is_systemd_running
-from broker.host import distro
-from broker.runtime.files import write_atomic
-from broker.settings.sections import Settings
+from broker.common import errors
+from broker.common.host import distro
+from broker.common.runtime.files import write_atomic
+from broker.common.settings.sections import Settings
 
 RULES = Path("/etc/polkit-1/rules.d")
 OLDER_POLKIT = Path("/etc/polkit-1/localauthority")

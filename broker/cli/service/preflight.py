@@ -12,7 +12,7 @@ from broker.cli.node.system_tools import relocate_path_under_root
 from broker.cli.service import sandbox
 from broker.cli.service.control import awaits_conversion
 from broker.cli.service.unit import ACCOUNT, SystemdUnit, build_systemd_unit, is_systemd_running
-from broker.errors import ConflictError, SettingsError, UnavailableError
+from broker.common.errors import ConflictError, SettingsError, UnavailableError
 
 
 def check_and_build_unit(ctx: CLIContext, *, system: bool, every_s: int = 0) -> SystemdUnit:

@@ -14,13 +14,13 @@ from broker.cli.context import SYSTEM_HOME
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.cli.truststore.base import Store
 from broker.cli.truststore.system import SystemStore, find_system_trust_store
-from broker.deploy.service import list_configs
-from broker.errors import MeshError
-from broker.host import openssh
-from broker.host.service_files import SERVICES_DIR
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.sections import Settings
-from broker.text import abbreviate_list
+from broker.common.deploy.service import list_configs
+from broker.common.errors import MeshError
+from broker.common.host import openssh
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.sections import Settings
+from broker.common.text import abbreviate_list
 
 NOTES = Path("/var/lib/certmesh.removed")
 TIMER = Path("/etc/systemd/system/certmesh.timer")

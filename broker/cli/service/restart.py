@@ -9,8 +9,8 @@ from pathlib import Path
 from broker.cli.context import SETTINGS_FILE
 from broker.cli.node.privileges import switch_to_home_owner_temporarily
 from broker.cli.settings_backup import load_valid_part_of_settings
-from broker.runtime import restart_note
-from broker.runtime.paths import resolve_node_paths
+from broker.common.runtime import restart_note
+from broker.common.runtime.paths import resolve_node_paths
 
 
 def announce(home: Path) -> None:

@@ -1,4 +1,4 @@
-"""Install and remove a node's root helper (`broker.deploy.helper`) and its descriptions.
+"""Install and remove a node's root helper (`common.deploy.helper`) and its descriptions.
 
 Each service that needs root has one description. The helper's two units exist while there is at
 least one. Call the methods that change anything as root.
@@ -20,10 +20,10 @@ import msgspec
 from broker.cli.node.system_tools import relocate_path_under_root, run_system_command
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import SystemdUnit, build_systemd_unit
-from broker.deploy import helper
-from broker.deploy.messages import Destination
-from broker.errors import ConflictError, MalformedMessageError, MeshError, SettingsError
-from broker.runtime.files import write_atomic
+from broker.common.deploy import helper
+from broker.common.deploy.messages import Destination
+from broker.common.errors import ConflictError, MalformedMessageError, MeshError, SettingsError
+from broker.common.runtime.files import write_atomic
 
 FILE_MODE, DIRECTORY_MODE = 0o644, 0o755
 DESCRIPTION_MODE = 0o600

@@ -12,11 +12,11 @@ from broker.cli.service.conversion import Move, Obstacle
 from broker.cli.service.root_helper import RootHelper
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
-from broker.deploy.messages import Destination
-from broker.deploy.service import ServiceCertificateConfig, read_config, read_status
-from broker.host import service_files
-from broker.runtime.files import write_atomic_keep_group_read
-from broker.settings.sections import HookSettings
+from broker.common.deploy.messages import Destination
+from broker.common.deploy.service import ServiceCertificateConfig, read_config, read_status
+from broker.common.host import service_files
+from broker.common.runtime.files import write_atomic_keep_group_read
+from broker.common.settings.sections import HookSettings
 
 
 def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:

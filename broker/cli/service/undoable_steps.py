@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.problems import ProblemCode
 
 

@@ -15,7 +15,7 @@ import msgspec
 from broker.cli.context import SYSTEM_HOME, get_user_home_directory
 from broker.cli.node import privileges
 from broker.cli.node.system_tools import relocate_path_under_root
-from broker.errors import ConflictError, SettingsError
+from broker.common.errors import ConflictError, SettingsError
 
 ROOT_VARIABLE = "CERTMESH_SERVICE_ROOT"
 """An alternate root directory for all files, also passed to systemctl. For images and tests."""

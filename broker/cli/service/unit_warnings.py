@@ -3,8 +3,8 @@
 import shlex
 from collections.abc import Iterator
 
-from broker.deploy import units
-from broker.deploy.service import ServiceCertificateConfig
+from broker.common.deploy import units
+from broker.common.deploy.service import ServiceCertificateConfig
 from broker.wire.problems import ProblemCode
 
 TIMEOUT_S = 10

@@ -1,8 +1,8 @@
 """Check that the local ssh client trusts the mesh's hosts."""
 
 from broker.cli.ssh import config
-from broker.errors import ConflictError
-from broker.host import openssh
+from broker.common.errors import ConflictError
+from broker.common.host import openssh
 
 CERTIFICATE_ALGORITHM = "ssh-ed25519-cert-v01@openssh.com"
 DEFAULT_HOST_KEY_ALGORITHMS = ("ssh-ed25519", "ecdsa-sha2-nistp256", "rsa-sha2-512", "rsa-sha2-256")

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from itertools import groupby
 from pathlib import Path
 
-from broker.errors import ConflictError, InternalError
-from broker.host import openssh, openssh_config, sshd
-from broker.host.openssh import SSHSetup
+from broker.common.errors import ConflictError, InternalError
+from broker.common.host import openssh, openssh_config, sshd
+from broker.common.host.openssh import SSHSetup
 from broker.wire import ssh_formats
 
 HEADER = "# Written by `certmesh ssh enable`. Do not edit; remove it with `certmesh ssh disable`.\n"

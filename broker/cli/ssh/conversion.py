@@ -11,7 +11,7 @@ from broker.cli.service.polkit import PolkitGrant
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.cli.ssh import install
-from broker.host import openssh, sshd
+from broker.common.host import openssh, sshd
 
 
 def convert_ssh(move: Move) -> Iterator[UndoableStep | Obstacle]:

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from broker.cli.context import CLIContext
-from broker.errors import ConflictError
-from broker.host import openssh
+from broker.common.errors import ConflictError
+from broker.common.host import openssh
 from broker.wire.problems import ProblemCode
 
 

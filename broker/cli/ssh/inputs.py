@@ -4,9 +4,9 @@ import re
 
 import click
 
-from broker.certfiles import ssh
 from broker.cli.terminal import user_input
-from broker.text import EncodingError, decode_text
+from broker.common.certfiles import ssh
+from broker.common.text import EncodingError, decode_text
 from broker.wire import ssh as wire
 
 NAME_RULE = "up to 64 letters, digits and _ . @ -"

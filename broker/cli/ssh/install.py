@@ -32,11 +32,17 @@ from broker.cli.ssh import client, config, revoked_keys, search_acl, server
 from broker.cli.ssh.plan import Plan, list_unloaded_files
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
-from broker.errors import ConflictError, DeadlineError, ForbiddenError, MeshError, StorageError
-from broker.host import openssh, openssh_config, sshd, sshd_usage
-from broker.host.openssh import SSHSetup
-from broker.runtime import restart_note
-from broker.runtime.files import fsync_directory
+from broker.common.errors import (
+    ConflictError,
+    DeadlineError,
+    ForbiddenError,
+    MeshError,
+    StorageError,
+)
+from broker.common.host import openssh, openssh_config, sshd, sshd_usage
+from broker.common.host.openssh import SSHSetup
+from broker.common.runtime import restart_note
+from broker.common.runtime.files import fsync_directory
 from broker.wire.node import GetNode
 from broker.wire.problems import ProblemCode
 from broker.wire.ssh import GetSSHTrust, SSHTrustView

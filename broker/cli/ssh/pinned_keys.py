@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from broker.host import openssh
+from broker.common.host import openssh
 
 HOSTS_FILE = Path("/etc/hosts")
 NAMES_MAX, SHOWN_MAX = 500, 20

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import msgspec
 
-from broker.certfiles.ssh import parse_public_key
 from broker.cli.ssh import client, config, pinned_keys, revoked_keys, search_acl, server
-from broker.errors import ConflictError, NotFoundError
-from broker.host import openssh, sshd, sshd_usage
-from broker.host.openssh import SSHSetup
+from broker.common.certfiles.ssh import parse_public_key
+from broker.common.errors import ConflictError, NotFoundError
+from broker.common.host import openssh, sshd, sshd_usage
+from broker.common.host.openssh import SSHSetup
 from broker.wire import ssh_formats
 from broker.wire.problems import Problem, ProblemCode
 from broker.wire.ssh import SSHTrustView

@@ -5,7 +5,7 @@ anew, belongs to root and is never deleted. Its path does not contain "certmesh"
 survives when someone deletes what the package has left behind.
 """
 
-from broker.host import openssh
+from broker.common.host import openssh
 from broker.wire import ssh_formats
 from broker.wire.ssh_trust import SSHRevocations
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import msgspec
 
-from broker.certfiles.ssh_proof import sign_proof
 from broker.cli.ssh import config
-from broker.errors import ConflictError, InternalError, NotFoundError
-from broker.host import openssh, sshd, sshd_usage
-from broker.host.openssh import SSHServer, SSHSetup
-from broker.host.openssh_config import Config
+from broker.common.certfiles.ssh_proof import sign_proof
+from broker.common.errors import ConflictError, InternalError, NotFoundError
+from broker.common.host import openssh, sshd, sshd_usage
+from broker.common.host.openssh import SSHServer, SSHSetup
+from broker.common.host.openssh_config import Config
 from broker.wire.ssh_trust import HOST_KEYS_MAX, SSHHostKeyProof
 
 NO_HOST_KEY = "none"

@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 from broker.cli.terminal.progress import QUIET
-from broker.display.formatting import escape_for_terminal, short_id
-from broker.errors import ConflictError, NotFoundError
-from broker.text import normalize_text
+from broker.common.display.formatting import escape_for_terminal, short_id
+from broker.common.errors import ConflictError, NotFoundError
+from broker.common.text import normalize_text
 
 ID_PREFIX_LENGTH_MIN = 4
 """A shorter ID prefix is more likely to be a typo than intentional."""

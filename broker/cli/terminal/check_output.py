@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Literal, Protocol
 
 from broker.cli.terminal.output import Screen
-from broker.display.formatting import format_count
+from broker.common.display.formatting import format_count
 
 State = Literal["ok", "warn", "fail", "skip", "note"]
 

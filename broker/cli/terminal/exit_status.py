@@ -9,9 +9,9 @@ import sys
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
-from broker.display.formatting import escape_for_terminal
-from broker.errors import ErrorCode, InternalError, MeshError
-from broker.runtime.exit_codes import Exit
+from broker.common.display.formatting import escape_for_terminal
+from broker.common.errors import ErrorCode, InternalError, MeshError
+from broker.common.runtime.exit_codes import Exit
 
 EXIT_STATUSES: Mapping[ErrorCode, Exit] = MappingProxyType(
     {

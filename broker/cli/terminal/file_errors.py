@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 from shlex import quote
 
-from broker.errors import StorageError
+from broker.common.errors import StorageError
 
 UID_MAP = Path("/proc/self/uid_map")
 

@@ -12,8 +12,8 @@ from typing import Any, get_args, get_type_hints
 
 import msgspec
 
-from broker.display.formatting import format_rfc3339
-from broker.units import UnixSeconds
+from broker.common.display.formatting import format_rfc3339
+from broker.common.units import UnixSeconds
 
 
 def to_json_value(value: msgspec.Struct) -> dict[str, Any]:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
 
-from broker.display import hints, vocabulary
-from broker.display.formatting import escape_for_terminal
+from broker.common.display import hints, vocabulary
+from broker.common.display.formatting import escape_for_terminal
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from broker.cli.terminal import prompt, user_input
-from broker.errors import StorageError
+from broker.common.errors import StorageError
 
 if TYPE_CHECKING:
-    from broker.certfiles.contents import PKIFileContents
+    from broker.common.certfiles.contents import PKIFileContents
 
 T = TypeVar("T")
 
@@ -48,8 +48,8 @@ def open_pki_file(
 ) -> T:
     """Like `read_cert_key_or_csr_file`, for the result of `read_file_or_stdin`."""
     # These imports take 0.1 s, which other commands in the same group should not pay.
-    from broker.certfiles.contents import PasswordNeededError  # noqa: PLC0415
-    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415
+    from broker.common.certfiles.contents import PasswordNeededError  # noqa: PLC0415
+    from broker.common.certfiles.loader import load_pki_file  # noqa: PLC0415
 
     content, name = file
 
@@ -68,7 +68,7 @@ def open_pki_file(
 
 def read_file_or_stdin(source: str) -> tuple[bytes, str]:
     """Return a file's content and its name for messages."""
-    from broker.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.loader import FILE_BYTES_MAX  # noqa: PLC0415 (slow import)
 
     return user_input.read_bytes(source, FILE_BYTES_MAX), Path(user_input.describe(source)).name
 
@@ -80,7 +80,7 @@ def load_without_password(source: str) -> "PKIFileContents":
         StorageError: The file cannot be read.
         FileRejectedError: The file is empty, too large or damaged.
     """
-    from broker.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
+    from broker.common.certfiles.loader import load_pki_file  # noqa: PLC0415 (slow import)
 
     try:
         return load_pki_file(*read_file_or_stdin(source))

@@ -7,8 +7,8 @@ from typing import NoReturn, TypeVar
 
 from broker.cli.terminal.output import Screen
 from broker.cli.terminal.progress import show_progress
-from broker.clock import boottime_ms
-from broker.errors import MeshError
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError
 
 REDRAW_INTERVAL_MS = 2000
 BEGIN_FRAME, END_FRAME = "\x1b[?2026h\x1b[H\x1b[2J", "\x1b[?2026l"

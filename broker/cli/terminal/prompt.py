@@ -9,9 +9,9 @@ from typing import BinaryIO, Protocol
 import click
 
 from broker.cli.terminal import user_input
-from broker.display.formatting import escape_for_terminal
-from broker.errors import FileRejectedError
-from broker.text import (
+from broker.common.display.formatting import escape_for_terminal
+from broker.common.errors import FileRejectedError
+from broker.common.text import (
     EncodingError,
     decode_text,
     normalize_text,

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from shlex import quote
 
-from broker.display.hints import Shell
+from broker.common.display.hints import Shell
 
 PROGRAM = "certmesh"
 

@@ -17,8 +17,8 @@ from typing import BinaryIO
 import click
 
 from broker.cli.user_files import expand_user_path, open_file_as_invoking_user
-from broker.display.formatting import escape_for_terminal
-from broker.errors import FileRejectedError
+from broker.common.display.formatting import escape_for_terminal
+from broker.common.errors import FileRejectedError
 
 STDIN = "-"
 KIB = 1 << 10

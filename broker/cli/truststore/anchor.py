@@ -8,7 +8,7 @@ import ssl
 import msgspec
 
 from broker.cli.context import CLIContext
-from broker.errors import MalformedMessageError, NoMeshError, PinMismatchError
+from broker.common.errors import MalformedMessageError, NoMeshError, PinMismatchError
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 

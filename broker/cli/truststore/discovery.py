@@ -9,7 +9,7 @@ from broker.cli.truststore import nss
 from broker.cli.truststore.base import ROOT_VARIABLE, Finding, Store, UnavailableStore
 from broker.cli.truststore.system import find_system_trust_store
 from broker.cli.user_files import get_sudo_user
-from broker.errors import SettingsError
+from broker.common.errors import SettingsError
 
 STORE_KINDS = ("system", "nss")
 

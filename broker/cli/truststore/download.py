@@ -13,15 +13,15 @@ from urllib.parse import SplitResult, urlsplit
 import click
 from cryptography import x509
 
-from broker.certfiles.contents import is_ca_certificate
-from broker.certfiles.describe import get_common_name
-from broker.certfiles.loader import load_pki_file
 from broker.cli.truststore.anchor import TrustAnchor
-from broker.clock import boottime_ms
-from broker.display.formatting import group_digits
-from broker.errors import FileRejectedError, PinMismatchError, UnavailableError
-from broker.host.trust_page import DEFAULT_TRUST_PAGE_PORT
-from broker.text import remove_whitespace
+from broker.common.certfiles.contents import is_ca_certificate
+from broker.common.certfiles.describe import get_common_name
+from broker.common.certfiles.loader import load_pki_file
+from broker.common.clock import boottime_ms
+from broker.common.display.formatting import group_digits
+from broker.common.errors import FileRejectedError, PinMismatchError, UnavailableError
+from broker.common.host.trust_page import DEFAULT_TRUST_PAGE_PORT
+from broker.common.text import remove_whitespace
 
 DOWNLOAD_BYTES_MAX = 65_536
 _PAGE_PATHS = ("/root.crt", "/next/root.crt", "/previous/root.crt")

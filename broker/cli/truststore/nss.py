@@ -28,8 +28,8 @@ from broker.cli.truststore.anchor import (
 )
 from broker.cli.truststore.base import Finding, State, Store, UnavailableStore
 from broker.cli.user_files import OSUser
-from broker.errors import ConflictError, InternalError
-from broker.host import distro
+from broker.common.errors import ConflictError, InternalError
+from broker.common.host import distro
 
 TOOL = "certutil"
 REGULAR_UID_MIN = 1000

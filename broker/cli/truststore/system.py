@@ -26,9 +26,9 @@ from broker.cli.truststore.anchor import (
     parse_installed_anchor,
 )
 from broker.cli.truststore.base import Finding, State, Store, UnavailableStore
-from broker.errors import ConflictError, ForbiddenError, StorageError
-from broker.host import distro
-from broker.runtime.files import write_atomic
+from broker.common.errors import ConflictError, ForbiddenError, StorageError
+from broker.common.host import distro
+from broker.common.runtime.files import write_atomic
 
 FILE_MODE = 0o644
 _STATE_MESSAGES: dict[State, tuple[str, str]] = {

@@ -21,7 +21,7 @@ from bench.startup_and_recovery import (
     temporary_node_home,
     wait_until_program_is_stable,
 )
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, ListWorkers, WorkersView
 from contrib.generate.reliability import recovery_time_measurements

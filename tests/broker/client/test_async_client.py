@@ -9,14 +9,14 @@ import pytest
 
 from broker.client import AsyncLink, AsyncSubscription
 from broker.client.client_core import ClientCore
-from broker.errors import (
+from broker.common.errors import (
     CALockedError,
     ConflictError,
     DeadlineError,
     UnavailableError,
     UnsupportedVersionError,
 )
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, Reply
 from broker.wire.events import RoleChanged, RosterChanged

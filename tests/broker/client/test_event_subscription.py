@@ -1,7 +1,7 @@
 """Subscriptions to broker events: receiving never blocks, and bad messages are skipped."""
 
 from broker.client import Subscription
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.codec import encode
 from broker.wire.events import BundleChanged, RoleChanged, RosterChanged
 from broker.wire.messages import AnyEvent

@@ -10,11 +10,11 @@ import zmq
 from broker.client import BrokerClient
 from broker.client.client_core import ClientCore
 from broker.client.remote import AUTH_RETRY_MS, RemoteChannel, RemoteEndpoint
-from broker.clock import boottime_ms
-from broker.errors import DeadlineError, ForbiddenError, UnavailableError
-from broker.runtime.sockets import bind_tcp, create_router_for_remote_workers
-from broker.runtime.zmq_curve_keys import generate_key_pair
-from broker.subsystems import Subsystems
+from broker.common.clock import boottime_ms
+from broker.common.errors import DeadlineError, ForbiddenError, UnavailableError
+from broker.common.runtime.sockets import bind_tcp, create_router_for_remote_workers
+from broker.common.runtime.zmq_curve_keys import generate_key_pair
+from broker.server.subsystems import Subsystems
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.node import GetNode, NodeView
@@ -94,7 +94,7 @@ def test_rejected_client_rate_limits_handshakes(broker: ThreadedBroker) -> None:
 def test_client_tries_next_address_when_one_does_not_answer(
     broker: ThreadedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("broker.runtime.sockets.REMOTE_HANDSHAKE_MS", 200)
+    monkeypatch.setattr("broker.common.runtime.sockets.REMOTE_HANDSHAKE_MS", 200)
     port, server_key = broker.wait_for_remote_worker_port()
     endpoint = RemoteEndpoint(
         ("127.0.0.2", "not-an-address", LOOPBACK), port, server_key, broker.authorize_worker_key()

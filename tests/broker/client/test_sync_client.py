@@ -8,8 +8,8 @@ import zmq
 
 from broker.client import BrokerClient
 from broker.client.protocol import RESEND_INTERVAL_MS
-from broker.clock import boottime_ms
-from broker.errors import (
+from broker.common.clock import boottime_ms
+from broker.common.errors import (
     CALockedError,
     DeadlineError,
     InternalError,
@@ -20,8 +20,8 @@ from broker.errors import (
     UnsupportedVersionError,
     map_error_codes_to_classes,
 )
-from broker.runtime.paths import Paths
-from broker.runtime.sockets import format_ipc_endpoint
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.sockets import format_ipc_endpoint
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, ErrorReply, Reply
 from broker.wire.codec import MESSAGE_BYTES_MAX, WIRE_VERSION, encode

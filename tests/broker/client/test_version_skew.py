@@ -10,11 +10,11 @@ from broker.client.channel import LocalConnector
 from broker.client.client_core import OUTDATED_MS, ClientCore
 from broker.client.protocol import unwrap_reply
 from broker.client.sync_client import BrokerClient
-from broker.clock import boottime_ms
-from broker.errors import UnknownKindError, UnsupportedVersionError
-from broker.runtime.paths import Paths
-from broker.runtime.sockets import format_ipc_endpoint
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import UnknownKindError, UnsupportedVersionError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.sockets import format_ipc_endpoint
+from broker.common.units import Millis
 from broker.wire.codec import VERSION_FRAME
 from broker.wire.ids import Service
 from broker.wire.messages import RequestEnvelope

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 import broker.cli
-from broker.core.batch import Batch
-from broker.core.caller import Caller
-from broker.core.handler import handler
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
 from broker.wire import api, messages
 from broker.wire.approval import DecideApproval
 from broker.wire.base import Ack, RedactedRepr

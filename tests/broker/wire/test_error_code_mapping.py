@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker import errors
+from broker.common import errors
 from broker.wire.base import ErrorReply
 from broker.wire.codec import convert_error_to_reply, decode_reply_envelope, encode
 from broker.wire.messages import ReplyEnvelope

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.expiry_dates import (
     EarliestHostExpiry,
     ExpiringPart,

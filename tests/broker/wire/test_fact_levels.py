@@ -11,7 +11,7 @@ from broker.wire.fact_levels import CURRENT_LEVEL, FIELD_LEVELS, OPEN_LEVEL
 from broker.wire.facts import AnyFact, GuestCreated, KitReplaced
 
 ROOT = Path(__file__).parents[3]
-PINS = tomllib.loads((ROOT / "tests/wire/fact_levels.toml").read_text())
+PINS = tomllib.loads((ROOT / "tests/broker/wire/fact_levels.toml").read_text())
 CLOSED = {int(level): records for level, records in PINS["levels"].items()}
 RECORDS = {str(kind.__struct_config__.tag): kind for kind in get_args(AnyFact)}
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from broker import errors
+from broker.common import errors
 from broker.wire import codec
 from broker.wire.events import RosterChanged
 from broker.wire.ids import Service

@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.display import standby_text
+from broker.common.display import standby_text
 from broker.wire.failover import get_state_code
 
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.text import (
+from broker.common.text import (
     EncodingError,
     decode_text,
     normalize_text,

@@ -7,7 +7,7 @@ after a day. Anything else is a leak.
 import re
 from collections.abc import Sequence
 
-from broker.core.state import CHANGES_MAX
+from broker.server.engine.core.state import CHANGES_MAX
 from broker.wire.problems import PROBLEMS_MAX
 from tests.models.churn.resource_measurement import find_entries_that_grew
 from tests.models.churn.simulation import ResourceSnapshot

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from broker.clock import wall_clock_s
-from broker.errors import MeshError
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError
 from broker.wire.base import Ack
 from broker.wire.enrollment import (
     CreateInvite,

@@ -8,7 +8,7 @@ from hashlib import sha256
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.approval import ApprovalView, DecideApproval
 from broker.wire.backup import BackupView, TakeBackup
 from broker.wire.base import Ack, Reply, Request

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from tests.models.churn import resource_measurement

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.policy.renewal_schedule import Backoff
+from broker.server.rules.policy.renewal_schedule import Backoff
 from tests.models.churn.leak_rules import (
     find_entries_past_expiry,
     find_leaks,

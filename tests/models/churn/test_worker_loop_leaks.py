@@ -2,8 +2,8 @@
 
 import pytest
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.ids import Service
 from tests.models.churn.leak_rules import find_unexpected_growth
 from tests.models.churn.resource_measurement import find_entries_that_grew

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
-from broker.errors import UnavailableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import UnavailableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.failover_probes import (
     FailoverPlan,

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 
 Form = Literal["bytes", "text", "json", "msgpack", "http"]
 

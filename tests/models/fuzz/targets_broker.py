@@ -13,7 +13,7 @@ from typing import Any, cast
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.core.dispatch import IncomingMessage
+from broker.server.engine.core.dispatch import IncomingMessage
 from broker.wire import codec
 from broker.wire.authority import (
     ReissueIssuingCertificate,

@@ -11,10 +11,10 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from broker.errors import MeshError, PeerUnreachableError
-from broker.runtime.metrics import MetricsRecorder
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.api import get_endpoint
 from broker.wire.authority import UnlockAuthority
 from broker.wire.base import Reply, Request

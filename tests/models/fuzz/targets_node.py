@@ -10,23 +10,27 @@ from typing import Any, cast
 import click
 import msgspec
 
-from broker.authority.vault import SealedKeysFile, _load_sealed_keys
-from broker.cli.commands.certificates import trust
-from broker.cli.commands.certificates.cert import get_live_certificate_dir
-from broker.cli.commands.node import leave, leave_cleanup
+from broker.cli.commands.cert.command import get_live_certificate_dir
+from broker.cli.commands.leave import cleanup as leave_cleanup
+from broker.cli.commands.leave import command as leave
+from broker.cli.commands.trust import command as trust
 from broker.cli.context import CLIContext
 from broker.cli.node import hook_runs, settings_file
 from broker.cli.node.certificates import read_last_deployment_result
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.node.home import parse_setting_options
-from broker.errors import KeyRejectedError, MeshError
-from broker.node.ledger_factory import VERIFIED_HEAD_FILE, _read_last_verified_journal_head
-from broker.node.membership import read_membership
-from broker.pki.authority import der_to_pem
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.zmq_curve_keys import read_key_pair
-from broker.settings.loading import load_settings
-from broker.settings.sections import Settings
+from broker.common.errors import KeyRejectedError, MeshError
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.zmq_curve_keys import read_key_pair
+from broker.common.settings.loading import load_settings
+from broker.common.settings.sections import Settings
+from broker.server.authority.keys.vault import SealedKeysFile, _load_sealed_keys
+from broker.server.engine.node.ledger_factory import (
+    VERIFIED_HEAD_FILE,
+    _read_last_verified_journal_head,
+)
+from broker.server.engine.node.membership import read_membership
+from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.console_api import HookRun
 from broker.wire.failover_probes import DiscoveredMDNSService
@@ -41,10 +45,10 @@ from workers.approval.webhook_protocol import (
     sign_response,
     verify_and_parse_response,
 )
-from workers.console.logic import parse_hook_runs
-from workers.enroll.logic import EnrollRequest, SavedJoinState, parse_enroll_request
+from workers.console.api_rules import parse_hook_runs
+from workers.enroll.join_rules import EnrollRequest, SavedJoinState, parse_enroll_request
 from workers.enroll.ticket import TicketFile
-from workers.failover.logic import add_discovered_service, parse_mdns_record
+from workers.failover.probe_rules import add_discovered_service, parse_mdns_record
 from workers.renewal.deployment.state_file import StateFile
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.tls import load_tls_material

@@ -11,12 +11,17 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.backup import file
-from broker.backup.file import BackupEntryHeader, DecryptingReader, read_signed_trailer
-from broker.errors import BundleRejectedError, MeshError
-from broker.pki import key_transfer, profile
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem, pem_to_der
-from broker.pki.backup_format import (
+from broker.common.errors import BundleRejectedError, MeshError
+from broker.common.units import UnixSeconds
+from broker.server.cluster.backup import file
+from broker.server.cluster.backup.file import (
+    BackupEntryHeader,
+    DecryptingReader,
+    read_signed_trailer,
+)
+from broker.server.rules.pki import key_transfer, profile
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem, pem_to_der
+from broker.server.rules.pki.backup_format import (
     MAGIC,
     TAG_BYTES,
     BackupHeader,
@@ -26,11 +31,16 @@ from broker.pki.backup_format import (
     encode_trailer,
     verify_header,
 )
-from broker.pki.bundle import CONTEXT, sign_bundle, verify_bundle
-from broker.pki.chain import parse_der_certificate
-from broker.pki.crl import is_serial_listed_in_crl, parse_pem_crls, sign_crl, verify_crl
-from broker.pki.csr import parse_csr
-from broker.pki.key_transfer import (
+from broker.server.rules.pki.bundle import CONTEXT, sign_bundle, verify_bundle
+from broker.server.rules.pki.chain import parse_der_certificate
+from broker.server.rules.pki.crl import (
+    is_serial_listed_in_crl,
+    parse_pem_crls,
+    sign_crl,
+    verify_crl,
+)
+from broker.server.rules.pki.csr import parse_csr
+from broker.server.rules.pki.key_transfer import (
     EphemeralTransferKeyPair,
     KeyTransferContext,
     collect_ca_keys_for_transfer,
@@ -38,9 +48,9 @@ from broker.pki.key_transfer import (
     encrypt_key_material,
     verify_key_material,
 )
-from broker.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
-from broker.pki.seal import PlaintextCAKeyMaterial, unlock_ca_keys_with_passphrase
-from broker.pki.signed_statements import (
+from broker.server.rules.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
+from broker.server.rules.pki.seal import PlaintextCAKeyMaterial, unlock_ca_keys_with_passphrase
+from broker.server.rules.pki.signed_statements import (
     BEAT,
     HEAD,
     MANDATE,
@@ -48,9 +58,8 @@ from broker.pki.signed_statements import (
     StatementVerifier,
     _make_domain_separation_prefix,
 )
-from broker.policy import rules
-from broker.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
-from broker.units import UnixSeconds
+from broker.server.rules.policy import rules
+from broker.server.rules.policy.rules import build_policy_allowed_host_sans, require_sans_allowed
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.policy import Policy
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents

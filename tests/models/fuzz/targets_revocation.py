@@ -2,13 +2,13 @@
 
 import functools
 
-from broker.pki.crl import sign_crl
-from broker.pki.csr import parse_csr
-from broker.pki.ocsp import is_about_issuer, sign_response
+from broker.server.rules.pki.crl import sign_crl
+from broker.server.rules.pki.csr import parse_csr
+from broker.server.rules.pki.ocsp import is_about_issuer, sign_response
 from tests.models.fuzz.target import FuzzTarget
 from tests.support.pki import factories
 from tests.support.revocation.clients import PROXIES, build_ocsp_request, encode_header
-from workers.gateway.check import logic
+from workers.gateway.check import admission
 from workers.gateway.check.server import HEADER_LINE_BYTES
 from workers.gateway.trust_page import ocsp
 from workers.gateway.trust_page.ocsp_routes import REQUEST_BYTES_MAX
@@ -23,16 +23,16 @@ def _make_leaf() -> bytes:
 
 
 @functools.cache
-def _make_checker() -> logic.Checker:
+def _make_checker() -> admission.Checker:
     issuer, now = factories.get_shared_ca_issuer(), factories.NOW
     crl = sign_crl(issuer, [(1, now)], number=1, now=now, next_update=now + 1)
-    return logic.Checker([issuer.issuing_der], crl)
+    return admission.Checker([issuer.issuing_der], crl)
 
 
 def _fuzz_check_request(data: bytes) -> None:
     """The first line is the path, and each further line is a value of the certificate header."""
     path, *values = data.decode(errors="surrogateescape").split("\n")
-    if site := logic.parse_path(path):
+    if site := admission.parse_path(path):
         _make_checker().admit(site, values, factories.NOW)
 
 
@@ -44,7 +44,9 @@ def _make_check_requests() -> tuple[bytes, ...]:
 
 
 def _fuzz_check_certificate(der: bytes) -> None:
-    _make_checker().admit(logic.Site("caddy", None), [encode_header("caddy", der)], factories.NOW)
+    _make_checker().admit(
+        admission.Site("caddy", None), [encode_header("caddy", der)], factories.NOW
+    )
 
 
 def _fuzz_ocsp_request(der: bytes) -> None:
@@ -73,14 +75,14 @@ REVOCATION_TARGETS = (
         _fuzz_check_request,
         _make_check_requests,
         "text",
-        (logic.RefusedError,),
+        (admission.RefusedError,),
         2 * HEADER_LINE_BYTES,
     ),
     FuzzTarget(
         "check-certificate",
         _fuzz_check_certificate,
         lambda: (_make_leaf(),),
-        expected_errors=(logic.RefusedError,),
+        expected_errors=(admission.RefusedError,),
         bytes_max=HEADER_LINE_BYTES,
     ),
 )

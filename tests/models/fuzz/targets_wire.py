@@ -7,27 +7,24 @@ import zlib
 import msgspec
 
 from broker.cli.api.client import build_error_from_response
-from broker.cli.commands.monitoring.audit_export import (
-    encode_export_line,
-    read_audit_export_entries,
+from broker.cli.commands.audit.export import encode_export_line, read_audit_export_entries
+from broker.common.errors import MeshError
+from broker.common.units import Millis, UnixSeconds
+from broker.server.cluster.replication.logic.pages import (
+    compress_journal_page,
+    decompress_journal_page,
+    pack_unreplicated_entries,
+    unpack_unreplicated_entries,
 )
-from broker.core.logic.lockout import FailedAttemptLimiter
-from broker.errors import MeshError
-from broker.policy.renewal_schedule import RenewalRateLimiter
-from broker.processes.logic.remote import (
+from broker.server.engine.core.logic.lockout import FailedAttemptLimiter
+from broker.server.engine.processes.logic.remote import (
     DOMAIN,
     MECHANISM,
     VERSION,
     MalformedZAPRequestError,
     parse_zap_request,
 )
-from broker.replication.logic.pages import (
-    compress_journal_page,
-    decompress_journal_page,
-    pack_unreplicated_entries,
-    unpack_unreplicated_entries,
-)
-from broker.units import Millis, UnixSeconds
+from broker.server.rules.policy.renewal_schedule import RenewalRateLimiter
 from broker.wire import codec
 from broker.wire.audit import AuditLogEntry
 from broker.wire.base import Body, Message
@@ -58,9 +55,9 @@ from contrib.generate.golden import load_golden_encodings
 from tests.models.fuzz.scratch import write_scratch_file
 from tests.models.fuzz.target import FuzzTarget
 from tests.support.sample_messages import make_sample_message
-from workers.notify.logic import NotificationSendError
+from workers.notify.message_formats import NotificationSendError
 from workers.notify.responses import check_http_response
-from workers.roster_sync.logic import check_trust_bundle_format
+from workers.roster_sync.polling import check_trust_bundle_format
 from workers.shared.peers.transport import decode_json_response, parse_error_response
 
 PEER_RESPONSES: tuple[type[Message] | type[Body], ...] = (

@@ -1,7 +1,7 @@
 """Send hostile CSRs to the parser and to a complete broker (covers fault 44).
 
-`tests/broker/pki/test_csr.py` covers CSRs that a library can produce. This module covers validly
-signed CSRs with handcrafted DER, and CSRs that request names that were not granted.
+`tests/broker/server/rules/pki/test_csr.py` covers CSRs that a library can produce. This module
+covers validly signed CSRs with handcrafted DER, and CSRs that request names that were not granted.
 """
 
 import hashlib
@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from broker.errors import CSRRejectedError, MeshError
-from broker.pki.chain import encode_public_key_info
-from broker.pki.csr import REQUEST_BYTES_MAX, parse_csr
+from broker.common.errors import CSRRejectedError, MeshError
+from broker.server.rules.pki.chain import encode_public_key_info
+from broker.server.rules.pki.csr import REQUEST_BYTES_MAX, parse_csr
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer
 from broker.wire.ids import Service
 from tests.models.fuzz.target import CPU_MS_MAX

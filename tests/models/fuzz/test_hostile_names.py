@@ -14,12 +14,12 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from broker.cli.root_command import root
-from broker.errors import MeshError, NameNotAllowedError
-from broker.oneshot.create import create_mesh
-from broker.policy.rules import validate_endpoint
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import resolve_node_paths
-from broker.settings.loading import parse_settings
+from broker.common.errors import MeshError, NameNotAllowedError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.loading import parse_settings
+from broker.server.rules.policy.rules import validate_endpoint
+from broker.server.subcommands.create import create_mesh
 from broker.wire.base import Reply, Request
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, JoinMeshRequest
 from broker.wire.failover import NominateStandby
@@ -42,7 +42,7 @@ from tests.support.mesh.in_process_broker import (
 )
 from tests.support.mesh.mesh_params import create_mesh_params
 from tests.support.sample_messages import make_sample_message
-from workers.failover.logic import parse_mdns_record
+from workers.failover.probe_rules import parse_mdns_record
 from workers.shared.certificates.store import CertificateStore
 
 HOSTILE_NAMES = (

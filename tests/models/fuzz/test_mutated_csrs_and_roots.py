@@ -15,12 +15,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.certfiles.ber import read_element
-from broker.certfiles.certificate_formats import get_csr_names
-from broker.certfiles.describe import describe_file
-from broker.certfiles.loader import load_pki_file
-from broker.errors import CSRRejectedError, FileRejectedError
-from broker.pki.csr import parse_csr
+from broker.common.certfiles.ber import read_element
+from broker.common.certfiles.certificate_formats import get_csr_names
+from broker.common.certfiles.describe import describe_file
+from broker.common.certfiles.loader import load_pki_file
+from broker.common.errors import CSRRejectedError, FileRejectedError
+from broker.server.rules.pki.csr import parse_csr
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.ids import Service
 from tests.support.mesh import external_root_helpers as roots

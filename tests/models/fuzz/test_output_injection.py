@@ -22,13 +22,13 @@ from msgspec import inspect
 from typing_extensions import override
 
 from broker.cli.root_command import root
-from broker.errors import ConflictError
-from broker.runtime.log_events import EventName
-from broker.runtime.logfile import LogFile
-from broker.runtime.logs import log, setup_logs
-from broker.runtime.paths import Paths
-from broker.settings.sections import LogSettings, NotifySettings, Settings
-from broker.units import UnixSeconds
+from broker.common.errors import ConflictError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logfile import LogFile
+from broker.common.runtime.logs import log, setup_logs
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import LogSettings, NotifySettings, Settings
+from broker.common.units import UnixSeconds
 from broker.wire.base import Message
 from broker.wire.failover_probes import DiscoveredMDNSService
 from broker.wire.node import Membership
@@ -39,17 +39,17 @@ from tests.support.cli.fake_console import FakeConsole, running_fake_console
 from tests.support.polling import eventually
 from tests.support.sample_messages import _make_sample_value, make_sample_message
 from tests.support.workers.fake_mdns import ANNOUNCEMENT, FakeMDNSBackend, FakeMDNSBackendFactory
-from workers.approval.logic import describe_join_request, format_approval_prompt
+from workers.approval.prompt_rules import describe_join_request, format_approval_prompt
 from workers.console.service import build_admin_api_routes
 from workers.failover.mdns_thread import MDNSThread
 from workers.notify.chat import build_webhook_body
-from workers.notify.logic import (
+from workers.notify.mail import build_notification_email
+from workers.notify.message_formats import (
     build_ntfy_headers,
     encode_http_header_value,
     format_email_body_lines,
     format_push_notification_body,
 )
-from workers.notify.mail import build_notification_email
 from workers.shared.httpserver.problem import build_problem_document, to_http_error
 from workers.shared.httpserver.routes import Route
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.errors import MalformedMessageError
-from broker.node.logic.certificate import LocalCertificateState
-from broker.pki.crl import CRLS_MAX, parse_pem_crls
-from broker.units import UnixSeconds
+from broker.common.errors import MalformedMessageError
+from broker.common.units import UnixSeconds
+from broker.server.engine.node.logic.certificate import LocalCertificateState
+from broker.server.rules.pki.crl import CRLS_MAX, parse_pem_crls
 from broker.wire.base import Ack
 from broker.wire.console_api import HookRun
 from broker.wire.ids import Service

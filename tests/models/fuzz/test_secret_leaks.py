@@ -24,15 +24,15 @@ from cryptography.hazmat.primitives.hashes import SHA1
 from cryptography.hazmat.primitives.serialization import load_der_private_key, load_pem_private_key
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.authority.vault import load_ca_key_directory
-from broker.clock import wall_clock_s
-from broker.pki.recovery_kit import parse_recovery_secret
-from broker.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
-from broker.pki.totp import DIGITS, STEP_S
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
-from broker.settings.loading import load_settings
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
+from broker.common.settings.loading import load_settings
+from broker.server.authority.keys.vault import load_ca_key_directory
+from broker.server.rules.pki.recovery_kit import parse_recovery_secret
+from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase
+from broker.server.rules.pki.totp import DIGITS, STEP_S
 from broker.wire.invite import decode_invite
 from tests.models.fuzz.leak_scanner import (
     ProcessLeakMonitor,

@@ -3,9 +3,9 @@
 from collections import Counter
 from contextlib import suppress
 
-from broker.authority.revocation_limits import NOUNS
-from broker.errors import MeshError, WithheldError
-from broker.node.logic.revocations import is_enforced_list
+from broker.common.errors import MeshError, WithheldError
+from broker.server.authority.revocation.limits import NOUNS
+from broker.server.engine.node.logic.revocations import is_enforced_list
 from broker.wire.guests import GuestsView, ListGuests
 from broker.wire.ids import Service
 from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates

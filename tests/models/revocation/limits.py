@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from broker.authority import bundle
-from broker.authority.revocation_kinds import KINDS
-from broker.authority.state import AuthorityState
-from broker.node.logic import revocations
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.authority.keys.state import AuthorityState
+from broker.server.authority.revocation.kinds import KINDS
+from broker.server.authority.signing import bundle
+from broker.server.engine.node.logic import revocations
 from broker.wire.roster import TrustBundleContents
 
 

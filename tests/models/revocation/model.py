@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
-from broker.errors import MeshError
-from broker.ledger.rows import JournalHead
+from broker.common.errors import MeshError
+from broker.server.ledger.rows import JournalHead
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service

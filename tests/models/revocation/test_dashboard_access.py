@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.errors import BadCredentialError, ConflictError
-from broker.pki.authority import compute_sha256_fingerprint
+from broker.common.errors import BadCredentialError, ConflictError
+from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire import dashboard as wire
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.fact_levels import SSH_LEVEL

@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from broker.authority.revocation_kinds import KINDS
-from broker.authority.revocation_limits import NOUNS, cut_to_fit
-from broker.errors import ConflictError
-from broker.node.logic import revocations
+from broker.common.errors import ConflictError
+from broker.server.authority.revocation.kinds import KINDS
+from broker.server.authority.revocation.limits import NOUNS, cut_to_fit
+from broker.server.engine.node.logic import revocations
 from broker.wire.base import Ack
 from broker.wire.codec import MESSAGE_BYTES_MAX, encode_untagged_struct
 from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.errors import BundleRejectedError, NotAMemberError, ThrottledError
-from broker.node.logic import revocations
-from broker.roster.revocation_reports import REPORT_QUOTA
+from broker.common.errors import BundleRejectedError, NotAMemberError, ThrottledError
+from broker.server.engine.node.logic import revocations
+from broker.server.holders.revocation_publishing.member_reports import REPORT_QUOTA
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite
 from broker.wire.failover import RemoveStandby

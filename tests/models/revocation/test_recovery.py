@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.authority import revocation_adoption
-from broker.authority.revocation_memory import LOCAL_STILL_REVOKED
-from broker.errors import BundleRejectedError, MeshError, NotAMemberError, NotPrimaryError
-from broker.node.logic import revocations
-from broker.pki.bundle import sign_bundle
-from broker.units import UnixSeconds
+from broker.common.errors import BundleRejectedError, MeshError, NotAMemberError, NotPrimaryError
+from broker.common.units import UnixSeconds
+from broker.server.authority.revocation import adoption
+from broker.server.authority.revocation.memory import LOCAL_STILL_REVOKED
+from broker.server.engine.node.logic import revocations
+from broker.server.rules.pki.bundle import sign_bundle
 from broker.wire import guests
 from broker.wire.base import Ack, Body, Reply
 from broker.wire.codec import encode_untagged_struct
@@ -119,7 +119,7 @@ def test_long_recovery_is_journaled_in_steps_and_the_crl_stays_complete(
     monkeypatch: pytest.MonkeyPatch,
     restarts: bool,  # noqa: FBT001
 ) -> None:
-    monkeypatch.setattr(revocation_adoption, "STEP_MAX", 2)
+    monkeypatch.setattr(adoption, "STEP_MAX", 2)
     phones = [grant(cluster, "guest", f"phone{number}") for number in range(5)]
     backup = take_backup(cluster["atlas"].broker)
     for phone in phones:

@@ -7,8 +7,17 @@ journal rows.
 
 from typing import TYPE_CHECKING
 
-from broker.election.inputs import JournalTermAndSequence, PeerObservation, PersistedElectionState
-from broker.election.phases import Phase, PhaseChangedEffect, PromoteEffect, TransitionReason
+from broker.server.rules.election.inputs import (
+    JournalTermAndSequence,
+    PeerObservation,
+    PersistedElectionState,
+)
+from broker.server.rules.election.phases import (
+    Phase,
+    PhaseChangedEffect,
+    PromoteEffect,
+    TransitionReason,
+)
 from broker.wire.facts import InviteUsed, MemberRevoked, RecordMergedFromFormerPrimary
 from tests.models.sim.convergence import ConvergenceChecker
 from tests.models.sim.ledger import SimJournalRow

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from broker.replication.logic.conflict_resolution import UnreplicatedEntry
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.cluster.replication.logic.conflict_resolution import UnreplicatedEntry
 from broker.wire.codec import decode_journal_record, encode_journal_record
 from broker.wire.facts import (
     AnyFact,

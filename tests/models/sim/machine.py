@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from broker.election.election import Election
-from broker.election.inputs import (
+from broker.common.units import Millis, UnixSeconds
+from broker.server.rules.election.election import Election
+from broker.server.rules.election.inputs import (
     ElectionConfig,
     ElectionInputs,
     JournalTermAndSequence,
     PersistedElectionState,
 )
-from broker.election.standby_progress import StandbyProgressTracker
-from broker.units import Millis, UnixSeconds
+from broker.server.rules.election.standby_progress import StandbyProgressTracker
 from tests.models.sim.ledger import JournalPosition, SimLedger
 from tests.models.sim.network import Action
 from tests.models.sim.released import NoAttendance

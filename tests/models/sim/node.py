@@ -5,9 +5,14 @@ Nothing is sent before it is durable. Stepping down needs no disk write. Every w
 that the node may still write.
 """
 
-from broker.election.election import PRIMARY_PHASES, STANDBY_PHASES
-from broker.election.inputs import JournalTermAndSequence, PeerObservation
-from broker.election.phases import (
+from broker.common.errors import StaleTermError
+from broker.server.cluster.replication.logic.conflict_resolution import (
+    UnreplicatedEntry,
+    plan_merge_of_unreplicated_entries,
+)
+from broker.server.rules.election.election import PRIMARY_PHASES, STANDBY_PHASES
+from broker.server.rules.election.inputs import JournalTermAndSequence, PeerObservation
+from broker.server.rules.election.phases import (
     FollowPrimaryEffect,
     HandOverEffect,
     PhaseChangedEffect,
@@ -15,12 +20,7 @@ from broker.election.phases import (
     TakeoverBlockedEffect,
     TransitionReason,
 )
-from broker.election.standby_progress import StandbyProgressTracker
-from broker.errors import StaleTermError
-from broker.replication.logic.conflict_resolution import (
-    UnreplicatedEntry,
-    plan_merge_of_unreplicated_entries,
-)
+from broker.server.rules.election.standby_progress import StandbyProgressTracker
 from broker.wire.facts import (
     AnyFact,
     FailoverPromoted,

@@ -2,8 +2,8 @@
 
 from typing_extensions import override
 
-from broker.election.attendance import Attendance
-from broker.units import Millis
+from broker.common.units import Millis
+from broker.server.rules.election.attendance import Attendance
 from broker.wire.ids import Role
 from broker.wire.signed_statements import KeyHolderRoleReport
 

@@ -8,8 +8,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from broker.election.election import PRIMARY_PHASES, STANDBY_PHASES, Election
-from broker.election.inputs import (
+from broker.common.units import Millis
+from broker.server.rules.election.election import PRIMARY_PHASES, STANDBY_PHASES, Election
+from broker.server.rules.election.inputs import (
     ElectionConfig,
     ElectionInputs,
     ElectionTiming,
@@ -17,15 +18,14 @@ from broker.election.inputs import (
     PeerObservation,
     PersistedElectionState,
 )
-from broker.election.leader_heartbeats import BEATS_MAX
-from broker.election.phases import (
+from broker.server.rules.election.leader_heartbeats import BEATS_MAX
+from broker.server.rules.election.phases import (
     Effect,
     Phase,
     PhaseChangedEffect,
     PromoteEffect,
     TransitionReason,
 )
-from broker.units import Millis
 from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 
 RULES = ElectionConfig(ElectionTiming(5_000, 30_000, 10_000))

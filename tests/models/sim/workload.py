@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.facts import (
     CertificateIssued,
     CertificateRenewed,

@@ -13,9 +13,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, Self
 
-from broker.clock import wall_clock_s
-from broker.policy.renewal_schedule import PULL_DELAY_FRACTION
-from broker.runtime.exit_codes import Exit
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.exit_codes import Exit
+from broker.server.rules.policy.renewal_schedule import PULL_DELAY_FRACTION
 from tests.models.years.openssl_verification import (
     get_live_certificate_dir,
     iter_openssl_verify_errors,

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.support.cli.sample_views import endpoint

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
-from broker.core.batch import Batch
-from broker.errors import DeadlineError
-from broker.runtime.metrics import MetricsRecorder
+from broker.common.errors import DeadlineError
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.server.engine.core.batch import Batch
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, convert_reply_to_error

@@ -2,10 +2,10 @@
 
 from msgspec.structs import replace
 
-from broker.replication.logic.conflict_messages import describe_conflict
-from broker.settings.sections import FailoverSettings
-from broker.status.takeover import predict_succession
-from broker.units import UnixSeconds
+from broker.common.settings.sections import FailoverSettings
+from broker.common.units import UnixSeconds
+from broker.server.cluster.replication.logic.conflict_messages import describe_conflict
+from broker.server.monitoring.status.takeover import predict_succession
 from broker.wire.approval import JoinApprovalRequest
 from broker.wire.authority import CAInfoView, KeySlotView
 from broker.wire.deployments import Deployment

@@ -16,8 +16,8 @@ from typing import Any
 
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.root_command import root
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from tests.support import node_logs
 from tests.support.polling import TIME_SCALE, eventually
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from broker.cli.api.client import APIClient
-from broker.errors import MeshError, UnavailableError
+from broker.common.errors import MeshError, UnavailableError
 from broker.wire.node import NodeView
 from tests.support.polling import eventually
 

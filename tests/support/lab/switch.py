@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from tests.support.lab.machine import BootedHost, BootError
 from tests.support.lab.switch_forwarding import SwitchFabric
 from tests.support.lab.switch_protocol import (

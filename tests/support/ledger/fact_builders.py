@@ -4,7 +4,7 @@ import hashlib
 
 from hypothesis import strategies as st
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire import facts
 from broker.wire.codec import encode_journal_record
 from broker.wire.facts import AnyFact

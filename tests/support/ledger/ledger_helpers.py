@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from broker.ledger.ledger import Ledger
-from broker.ledger.postgres.dsn import PostgresTarget
-from broker.ledger.rows import JournalRow
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.postgres.dsn import PostgresTarget
+from broker.server.ledger.rows import JournalRow
 from broker.wire.facts import AnyFact
 from tests.support.ledger.fact_builders import NOW
 from tests.support.open_ledgers import close_after_test
@@ -38,7 +38,7 @@ def open_test_ledger(home: Path) -> Ledger:
 
 def open_postgres_ledger(address: str, node: str = NODE, host: str = "atlas") -> Ledger:
     """Open a PostgreSQL ledger as the given node."""
-    from broker.ledger.postgres.backend import PostgresBackend  # noqa: PLC0415 (optional dependency)
+    from broker.server.ledger.postgres.backend import PostgresBackend  # noqa: PLC0415 (optional dependency)
 
     return close_after_test(
         Ledger(PostgresBackend(PostgresTarget(address, node, host, LEASE_MS)), host)

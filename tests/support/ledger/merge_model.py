@@ -2,8 +2,11 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from broker.replication.logic import merge
-from broker.replication.logic.conflict_resolution import ConflictResolution, UnreplicatedEntry
+from broker.server.cluster.replication.logic import merge
+from broker.server.cluster.replication.logic.conflict_resolution import (
+    ConflictResolution,
+    UnreplicatedEntry,
+)
 from broker.wire import facts
 from broker.wire.codec import encode_journal_record
 from broker.wire.stamp import LogicalTimestamp

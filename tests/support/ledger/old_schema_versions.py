@@ -3,8 +3,8 @@
 import sqlite3
 from pathlib import Path
 
-from broker.ledger import schema
-from broker.ledger.ledger import Ledger
+from broker.server.ledger import schema
+from broker.server.ledger.ledger import Ledger
 from tests.support.ledger.fact_builders import certificate_issued, member_joined, mesh_created
 from tests.support.ledger.ledger_helpers import open_test_ledger, write
 

@@ -6,15 +6,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from broker.ledger import journal, projection
-from broker.ledger.journal_pages import (
+from broker.server.ledger import journal, projection
+from broker.server.ledger.journal_pages import (
     build_rows_from_replicated_entries,
     convert_row_to_replicated_entry,
     get_journal_position,
 )
-from broker.ledger.ledger import Ledger
-from broker.ledger.projection import get_audit_event_name
-from broker.ledger.rows import JournalHead, JournalRow
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.projection import get_audit_event_name
+from broker.server.ledger.rows import JournalHead, JournalRow
 from broker.wire.codec import encode_journal_record
 from broker.wire.facts import AnyFact
 from broker.wire.replication import JournalPosition

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from unittest import mock
 
-from broker.ledger import schema
+from broker.server.ledger import schema
 
 _migrate = schema.migrate
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.ledger import replica, trimming
-from broker.ledger.ledger import Ledger
-from broker.ledger.rows import JournalRow
-from broker.ledger.sqlite import archive
-from broker.ledger.sqlite.archive import SQLiteJournalArchive
-from broker.ledger.sqlite.file import read_snapshot
-from broker.ledger.trimming import ArchivedRange
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.ledger import replica, trimming
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.rows import JournalRow
+from broker.server.ledger.sqlite import archive
+from broker.server.ledger.sqlite.archive import SQLiteJournalArchive
+from broker.server.ledger.sqlite.file import read_snapshot
+from broker.server.ledger.trimming import ArchivedRange
 from broker.wire import facts
 from tests.support.ledger.fact_builders import (
     DAY_S,

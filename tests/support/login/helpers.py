@@ -7,7 +7,7 @@ from typing import Any
 from cryptography import x509
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire import login as wire
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr

@@ -17,13 +17,13 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from joserfc import jwk, jws
 
-from broker.clock import wall_clock_s
-from broker.pki.authority import der_to_pem
-from broker.pki.operator_csr import parse_operator_csr
-from broker.pki.profile import GuestProfile
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import resolve_node_paths
-from broker.settings.loading import parse_settings
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.loading import parse_settings
+from broker.server.rules.pki.authority import der_to_pem
+from broker.server.rules.pki.operator_csr import parse_operator_csr
+from broker.server.rules.pki.profile import GuestProfile
 from broker.wire.base import Request
 from broker.wire.ids import Service
 from tests.support.login.helpers import ALICE

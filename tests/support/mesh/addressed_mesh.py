@@ -6,17 +6,17 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from broker.clock import wall_clock_s
-from broker.errors import MeshError, PeerUnreachableError
-from broker.subsystems import _replace_settings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.server.subsystems import _replace_settings
 from broker.wire import failover_probes as probes
 from broker.wire import roster
 from broker.wire.base import Ack, Request
 from broker.wire.ids import Service
 from broker.wire.node import NodeEndpoint
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, R
-from workers.failover import logic
-from workers.heartbeat.logic import build_heartbeat
+from workers.failover import probe_rules
+from workers.heartbeat.heartbeat_rules import build_heartbeat
 
 
 @dataclass(repr=False)
@@ -71,7 +71,7 @@ class AddressedMesh(InProcessMesh):
             if self.has_mdns and self.is_active_primary(other)
         )
         answers: dict[NodeEndpoint, probes.HelloAnswer | Exception] = {}
-        for target in logic.list_endpoints_to_probe(plan, hints):
+        for target in probe_rules.list_endpoints_to_probe(plan, hints):
             assert plan.claim is not None
             hello = probes.KeyHolderProbe(self._get_peer(node), plan.claim, plan.gossip)
             try:
@@ -80,10 +80,12 @@ class AddressedMesh(InProcessMesh):
                 )
             except MeshError as error:
                 answers[target] = error
-        best = logic.select_best_probe_result_per_host(
-            map(logic.make_probe_result, answers, answers.values())
+        best = probe_rules.select_best_probe_result_per_host(
+            map(probe_rules.make_probe_result, answers, answers.values())
         )
-        results = tuple(logic.mark_probe_result_if_unreachable(r, plan, answers) for r in best)
+        results = tuple(
+            probe_rules.mark_probe_result_if_unreachable(r, plan, answers) for r in best
+        )
         node.ask(Service.FAILOVER, probes.ReportProbeResults(results, hints), Ack)
 
     def send_heartbeats(self, node: InProcessNode) -> None:

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from broker.ledger.ledger import Ledger
-from broker.oneshot.backup import make_backup
-from broker.oneshot.restore import restore_backup
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.sections import Settings
-from broker.subsystems import build_subsystems
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.sections import Settings
+from broker.server.ledger.ledger import Ledger
+from broker.server.periodic import PeriodicTasks
+from broker.server.subcommands.backup import make_backup
+from broker.server.subcommands.restore import restore_backup
+from broker.server.subsystems import build_subsystems
 from broker.wire.backup import (
     BackupView,
     RestoreParams,

@@ -4,10 +4,10 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from broker.authority.vault import StoredCA
-from broker.clock import wall_clock_s
-from broker.pki.authority import der_to_pem
-from broker.pki.cross_sign import find_earliest_not_after
+from broker.common.clock import wall_clock_s
+from broker.server.authority.keys.vault import StoredCA
+from broker.server.rules.pki.authority import der_to_pem
+from broker.server.rules.pki.cross_sign import find_earliest_not_after
 from broker.wire.authority import CAInfoView, ReissueIssuingCertificate, RenewIssuingCertificate
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,

@@ -2,10 +2,10 @@
 
 import shutil
 
-from broker.node.ledger_factory import open_local_ledger
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import resolve_node_paths
-from broker.subsystems import build_subsystems
+from broker.common.runtime.paths import resolve_node_paths
+from broker.server.engine.node.ledger_factory import open_local_ledger
+from broker.server.periodic import PeriodicTasks
+from broker.server.subsystems import build_subsystems
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 

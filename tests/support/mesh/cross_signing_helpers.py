@@ -1,7 +1,7 @@
 """Helpers that cross-sign an in-process broker's CA with an external root."""
 
-from broker.certfiles.pem import split_concatenated_der
-from broker.pki.external_root import build_chain_to_external_root, cross_sign_mesh_root
+from broker.common.certfiles.pem import split_concatenated_der
+from broker.server.rules.pki.external_root import build_chain_to_external_root, cross_sign_mesh_root
 from broker.wire.authority import CAInfoView, InstallCrossCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker

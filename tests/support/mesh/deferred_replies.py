@@ -4,7 +4,7 @@ import secrets
 from typing import TypeVar
 
 from broker.client.protocol import error_from_fault
-from broker.core.dispatch import OutgoingReply
+from broker.server.engine.core.dispatch import OutgoingReply
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker

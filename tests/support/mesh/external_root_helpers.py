@@ -11,16 +11,16 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from msgspec.structs import replace
 
-from broker.certfiles.loader import load_pki_file
-from broker.certfiles.pem import split_concatenated_der
-from broker.clock import wall_clock_s
-from broker.oneshot.create import create_mesh
-from broker.pki.external_root import (
+from broker.common.certfiles.loader import load_pki_file
+from broker.common.certfiles.pem import split_concatenated_der
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import resolve_node_paths
+from broker.server.rules.pki.external_root import (
     build_chain_to_external_root,
     cross_sign_mesh_root,
     require_chain_valid_at,
 )
-from broker.runtime.paths import resolve_node_paths
+from broker.server.subcommands.create import create_mesh
 from broker.wire.authority import CAInfoView, CreateMeshResult, InstallCrossCertificate
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service

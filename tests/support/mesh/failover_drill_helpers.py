@@ -6,18 +6,18 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.authority.issue import issue_and_verify_test_certificate
-from broker.authority.vault import load_ca_key_directory, read_key_slot_secret
 from broker.cli.node.external_root import ExternalRoot
-from broker.clock import wall_clock_s
-from broker.ledger.ledger import Ledger
-from broker.oneshot.create import create_mesh
-from broker.pki.issuer import Issuer
-from broker.pki.seal import unlock_ca_keys_with_credential_file
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
+from broker.server.authority.keys.vault import load_ca_key_directory, read_key_slot_secret
+from broker.server.authority.signing.issue import issue_and_verify_test_certificate
+from broker.server.ledger.ledger import Ledger
+from broker.server.rules.pki.issuer import Issuer
+from broker.server.rules.pki.seal import unlock_ca_keys_with_credential_file
+from broker.server.subcommands.create import create_mesh
 from broker.wire.facts import (
     AnyFact,
     CertificateDeploymentReported,

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.pki.crl import sign_crl
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.rules.pki.crl import sign_crl
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CRLInstalled,

@@ -6,10 +6,10 @@ from typing import Any, cast
 
 import zmq
 
-from broker.core.batch import Batch
-from broker.core.dispatch import IncomingMessage, OutgoingReply
-from broker.core.loop import BrokerLoop
-from broker.periodic import PeriodicTasks
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.dispatch import IncomingMessage, OutgoingReply
+from broker.server.engine.core.loop import BrokerLoop
+from broker.server.periodic import PeriodicTasks
 from broker.wire.base import Request
 from broker.wire.codec import decode_reply_envelope, encode
 from broker.wire.messages import RequestEnvelope

@@ -9,9 +9,9 @@ import json
 import sqlite3
 from pathlib import Path
 
-from broker.authority.vault import ISSUING_FILE, ROOT_FILE
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import resolve_node_paths
+from broker.common.runtime.paths import resolve_node_paths
+from broker.server.authority.keys.vault import ISSUING_FILE, ROOT_FILE
+from broker.server.periodic import PeriodicTasks
 from broker.wire.authority import CreateMeshResult
 from tests.support.mesh.in_process_broker import InProcessBroker, make_broker_settings
 from tests.support.mesh.in_process_mesh import (

@@ -1,6 +1,6 @@
 """Build the heartbeat request of a member."""
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.roster import (
     RecordHeartbeat,
 )

@@ -13,18 +13,18 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import NameOID
 
 from broker.client.protocol import error_from_fault
-from broker.core.batch import Batch
-from broker.core.dispatch import Dispatcher, IncomingMessage, OutgoingReply
-from broker.dispatch_hooks import build_dispatcher
-from broker.errors import ErrorCode, MeshError, StorageError
-from broker.ledger.ledger import Ledger
-from broker.node.ledger_factory import open_local_ledger
-from broker.oneshot.create import create_mesh
-from broker.pki.authority import compute_sha256_fingerprint
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import Settings
-from broker.subsystems import Subsystems, build_subsystems
+from broker.common.errors import ErrorCode, MeshError, StorageError
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import Settings
+from broker.server.dispatch_hooks import build_dispatcher
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.dispatch import Dispatcher, IncomingMessage, OutgoingReply
+from broker.server.engine.node.ledger_factory import open_local_ledger
+from broker.server.ledger.ledger import Ledger
+from broker.server.rules.pki.authority import compute_sha256_fingerprint
+from broker.server.subcommands.create import create_mesh
+from broker.server.subsystems import Subsystems, build_subsystems
 from broker.wire.authority import CreateMeshResult
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode

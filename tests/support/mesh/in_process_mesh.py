@@ -16,9 +16,9 @@ from typing import Any, ClassVar, TypeVar
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-import broker.clock
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import (
+import broker.common.clock
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import (
     BundleRejectedError,
     MeshError,
     NotAMemberError,
@@ -27,14 +27,14 @@ from broker.errors import (
     RevokedError,
     StorageError,
 )
-from broker.node.ledger_factory import open_local_ledger
-from broker.node.membership import write_membership
-from broker.periodic import PeriodicTasks
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.runtime.paths import resolve_node_paths
-from broker.settings.sections import Settings
-from broker.subsystems import build_subsystems
-from broker.units import UnixSeconds
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
+from broker.server.engine.node.ledger_factory import open_local_ledger
+from broker.server.engine.node.membership import write_membership
+from broker.server.periodic import PeriodicTasks
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
+from broker.server.subsystems import build_subsystems
 from broker.wire.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,
@@ -99,8 +99,8 @@ from tests.support.mesh.in_process_broker import (
     make_join_request,
     peer_from_certificate,
 )
-from workers.failover.logic import make_probe_result
-from workers.heartbeat.logic import build_heartbeat, omit_unneeded_reports
+from workers.failover.probe_rules import make_probe_result
+from workers.heartbeat.heartbeat_rules import build_heartbeat, omit_unneeded_reports
 
 R = TypeVar("R", bound=Reply)
 STEP_MS = 500
@@ -143,20 +143,20 @@ class FakeClock:
 
 @contextmanager
 def install_fake_clock() -> Iterator[FakeClock]:
-    """Patch `broker.clock` to use a `FakeClock` inside the block."""
+    """Patch `common.clock` to use a `FakeClock` inside the block."""
     clock = FakeClock()
-    real = vars(broker.clock)["time"]
+    real = vars(broker.common.clock)["time"]
 
     class _FakeTimeModule:
         CLOCK_BOOTTIME = real.CLOCK_BOOTTIME
         clock_gettime_ns = staticmethod(clock.boottime_ns)
         time = staticmethod(clock.wall)
 
-    vars(broker.clock)["time"] = _FakeTimeModule  # the broker reads time only through this module
+    vars(broker.common.clock)["time"] = _FakeTimeModule  # the broker's only source of time
     try:
         yield clock
     finally:
-        vars(broker.clock)["time"] = real
+        vars(broker.common.clock)["time"] = real
 
 
 @dataclass(repr=False)

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from broker.client.protocol import error_from_fault
-from broker.core.dispatch import OutgoingReply
-from broker.errors import MeshError, PeerUnreachableError
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.server.engine.core.dispatch import OutgoingReply
 from broker.wire.authority import CAInfoView, GetCAInfo, KeySlotView
 from broker.wire.base import Ack, ErrorReply, Reply, Request
 from broker.wire.ids import Service

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from broker.cli.commands.node.profiles import build_initial_policy
-from broker.settings.sections import GRACE_OF_PROFILE, Settings
+from broker.cli.commands.init.profiles import build_initial_policy
+from broker.common.settings.sections import GRACE_OF_PROFILE, Settings
 from broker.wire.authority import CreateMeshParams
 from broker.wire.profiles import PROFILES
 

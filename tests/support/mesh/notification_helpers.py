@@ -49,7 +49,7 @@ def mesh_with_notifications(
 def mesh_without_grace(home: Path, *hosts: str) -> Iterator[InProcessMesh]:
     """Open a mesh that alerts at once, but not about its workers, which do not run."""
     with (
-        patch("broker.health.findings._iter_process_warnings", return_value=()),
+        patch("broker.server.monitoring.health.findings._iter_process_warnings", return_value=()),
         mesh_with_notifications(home, *hosts, health={"grace": "0s"}) as mesh,
     ):
         yield mesh

@@ -5,9 +5,9 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from broker.client.protocol import error_from_fault
-from broker.core.dispatch import IncomingMessage
-from broker.dispatch_hooks import build_dispatcher
-from broker.processes.logic.peer_credentials import ServiceUIDAllowlist
+from broker.server.dispatch_hooks import build_dispatcher
+from broker.server.engine.core.dispatch import IncomingMessage
+from broker.server.engine.processes.logic.peer_credentials import ServiceUIDAllowlist
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode
 from broker.wire.ids import Service

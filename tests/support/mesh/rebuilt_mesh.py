@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from broker.errors import MeshError, PeerUnreachableError
-from broker.node.ledger_factory import open_local_ledger
-from broker.node.logic.revocations import is_member_revoked
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import resolve_node_paths
-from broker.subsystems import build_subsystems
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.common.runtime.paths import resolve_node_paths
+from broker.server.engine.node.ledger_factory import open_local_ledger
+from broker.server.engine.node.logic.revocations import is_member_revoked
+from broker.server.periodic import PeriodicTasks
+from broker.server.subsystems import build_subsystems
 from broker.wire import backup
 from broker.wire.base import Ack
 from broker.wire.ids import Service

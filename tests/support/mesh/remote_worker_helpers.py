@@ -5,11 +5,11 @@ from typing import Any, cast
 
 import zmq
 
-from broker.runtime import sockets
-from broker.runtime.sockets import connect_tcp
-from broker.runtime.zmq_curve_keys import CurveKeyPair
-from broker.subsystems import Subsystems
-from broker.units import Millis
+from broker.common.runtime import sockets
+from broker.common.runtime.sockets import connect_tcp
+from broker.common.runtime.zmq_curve_keys import CurveKeyPair
+from broker.common.units import Millis
+from broker.server.subsystems import Subsystems
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service

@@ -8,8 +8,8 @@ from typing import Any
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.periodic import PeriodicTasks
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.server.periodic import PeriodicTasks
 from broker.wire import renewal_proofs
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
 from broker.wire.ids import Service

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.periodic import PeriodicTasks
-from broker.units import BACKDATE_S, UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.units import BACKDATE_S, UnixSeconds
+from broker.server.periodic import PeriodicTasks
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer

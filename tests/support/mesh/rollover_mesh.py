@@ -7,17 +7,13 @@ from typing import Any, TypeVar
 
 from typing_extensions import override
 
-from broker.authority import trust
-from broker.authority.trust import get_root_fingerprints
 from broker.client.protocol import error_from_fault
-from broker.clock import wall_clock_s
-from broker.core.dispatch import OutgoingReply
-from broker.errors import (
-    MeshError,
-    NotAMemberError,
-    PeerUnreachableError,
-)
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError, NotAMemberError, PeerUnreachableError
+from broker.server.authority.signing import trust
+from broker.server.authority.signing.trust import get_root_fingerprints
+from broker.server.engine.core.dispatch import OutgoingReply
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.base import Ack, ErrorReply, Reply, Request
 from broker.wire.enrollment import (
     IssuedCertificateChain,

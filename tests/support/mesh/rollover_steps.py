@@ -1,8 +1,8 @@
 """Steps of a CA rollover on an in-process mesh, and what the nodes then serve."""
 
-from broker.authority import inactive_ca_keys
-from broker.authority.vault import load_ca_key_directory
-from broker.pki.authority import compute_sha256_fingerprint
+from broker.server.authority.keys import inactive_ca_keys
+from broker.server.authority.keys.vault import load_ca_key_directory
+from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     GetCACertificatesAndCRLs,

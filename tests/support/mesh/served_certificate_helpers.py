@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from broker.clock import wall_clock_s
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.units import UnixSeconds
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import ServedState, Service

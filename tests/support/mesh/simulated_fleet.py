@@ -9,10 +9,10 @@ import secrets
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.policy import renewal_schedule
-from broker.policy.renewal_schedule import compute_renewal_due_time
-from broker.units import BACKDATE_S, UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.units import BACKDATE_S, UnixSeconds
+from broker.server.rules.policy import renewal_schedule
+from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.wire.base import ErrorReply
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate, RenewWithLease

@@ -9,9 +9,9 @@ from cryptography.hazmat.primitives.serialization import (
     load_ssh_public_identity,
 )
 
-from broker.certfiles.ssh import SSHCertificateInfo, encode_public_key, parse_certificate
-from broker.certfiles.ssh_proof import format_subject, sign_proof
-from broker.clock import wall_clock_s
+from broker.common.certfiles.ssh import SSHCertificateInfo, encode_public_key, parse_certificate
+from broker.common.certfiles.ssh_proof import format_subject, sign_proof
+from broker.common.clock import wall_clock_s
 from broker.wire import ssh as wire
 from broker.wire.base import Ack
 from broker.wire.ids import Service

@@ -5,10 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from broker.clock import wall_clock_s
-from broker.errors import (
-    StorageError,
-)
+from broker.common.clock import wall_clock_s
+from broker.common.errors import StorageError
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from tests.support.mesh.in_process_broker import InProcessBroker

@@ -17,14 +17,18 @@ import zmq
 
 from broker.client import BrokerClient
 from broker.client.remote import RemoteEndpoint
-from broker.core.logic.remote_grant import RemoteWorkerGrant
-from broker.core.loop import BrokerLoop
-from broker.periodic import PeriodicTasks
-from broker.processes.remote_socket import open_remote_worker_listener
-from broker.runtime.signals import StopSignal
-from broker.runtime.sockets import bind_control_router, bind_event_publisher, bind_request_router
-from broker.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
-from broker.subsystems import Subsystems
+from broker.common.runtime.signals import StopSignal
+from broker.common.runtime.sockets import (
+    bind_control_router,
+    bind_event_publisher,
+    bind_request_router,
+)
+from broker.common.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
+from broker.server.engine.core.logic.remote_grant import RemoteWorkerGrant
+from broker.server.engine.core.loop import BrokerLoop
+from broker.server.engine.processes.remote_socket import open_remote_worker_listener
+from broker.server.periodic import PeriodicTasks
+from broker.server.subsystems import Subsystems
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker
 from tests.support.polling import PATIENCE_S, eventually

@@ -8,9 +8,9 @@ from cryptography.hazmat.primitives.hashes import SHA1
 from cryptography.hazmat.primitives.twofactor.hotp import HOTP
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.authority.state import TOTP_ROTATION_TTL_MS
-from broker.clock import wall_clock_s
-from broker.pki.totp import DIGITS
+from broker.common.clock import wall_clock_s
+from broker.server.authority.keys.state import TOTP_ROTATION_TTL_MS
+from broker.server.rules.pki.totp import DIGITS
 from broker.wire.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,

@@ -3,7 +3,7 @@
 from contextlib import AbstractContextManager
 from unittest import mock
 
-from broker.pki import shared_root_key
+from broker.server.rules.pki import shared_root_key
 
 
 def unshared_root_key() -> AbstractContextManager[object]:

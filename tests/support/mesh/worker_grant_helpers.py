@@ -7,7 +7,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.client.protocol import error_from_fault
-from broker.core.dispatch import IncomingMessage
+from broker.server.engine.core.dispatch import IncomingMessage
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, encode
 from broker.wire.ids import Service

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from broker.errors import BadCredentialError
+from broker.common.errors import BadCredentialError
 from broker.wire.enrollment import (
     EnrollmentView,
     JoinAnswer,

@@ -9,11 +9,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from broker.display.health import describe_deployment
-from broker.errors import NotFoundError
-from broker.health.deployments import describe_host
-from broker.policy.rules import apply_policy_patch, list_changed_policy_fields
-from broker.units import UnixSeconds
+from broker.common.display.health import describe_deployment
+from broker.common.errors import NotFoundError
+from broker.common.units import UnixSeconds
+from broker.server.monitoring.health.deployments import describe_host
+from broker.server.rules.policy.rules import apply_policy_patch, list_changed_policy_fields
 from broker.wire.access import AccessKind, ListOwners, OwnedAccess, OwnersView
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.approval import (

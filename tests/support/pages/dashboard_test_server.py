@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from broker.cli.api.client import APIClient
-from broker.errors import UnavailableError
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import parse_settings
+from broker.common.errors import UnavailableError
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import parse_settings
 from broker.wire.console_api import DashboardLoginLink, OpenDashboardSessionBody
 from broker.wire.events import RosterChanged
 from broker.wire.ids import Scope, Service

@@ -11,8 +11,8 @@ from pathlib import Path
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.base import Ack
 from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess
 from broker.wire.enrollment import IssuedCertificateChain

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.approval import WITHIN_POLICY_NOTE, JoinApprovalRequest
 from broker.wire.audit import AuditLogEntry, AuditVerificationResult
 from broker.wire.backup import BackupListEntry, BackupListView

@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from broker.clock import wall_clock_s
-from broker.demo.tls import TLSIdentity
+from broker.cli.demo.tls import TLSIdentity
+from broker.common.clock import wall_clock_s
 
 
 class MinimalCA:

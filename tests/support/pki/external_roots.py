@@ -4,12 +4,10 @@ from pathlib import Path
 
 import msgspec
 
-from broker.certfiles.loader import load_pki_file
-from broker.clock import wall_clock_s
-from broker.pki.authority import CreatedAuthority, create_authority
-from broker.pki.external_root import (
-    get_ca_subjects_for_path_length,
-)
+from broker.common.certfiles.loader import load_pki_file
+from broker.common.clock import wall_clock_s
+from broker.server.rules.pki.authority import CreatedAuthority, create_authority
+from broker.server.rules.pki.external_root import get_ca_subjects_for_path_length
 from tests.support.pki.factories import make_ca_profile
 from tests.support.pki.openssl_helpers import run_command_in_directory
 

@@ -12,10 +12,10 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPri
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 
-from broker.pki.authority import CAProfile, CreatedAuthority, create_authority
-from broker.pki.issuer import Issuer
-from broker.pki.profile import LeafProfile
-from broker.pki.seal import KDFCost, SealedKeys, encrypt_new_ca_keys
+from broker.server.rules.pki.authority import CAProfile, CreatedAuthority, create_authority
+from broker.server.rules.pki.issuer import Issuer
+from broker.server.rules.pki.profile import LeafProfile
+from broker.server.rules.pki.seal import KDFCost, SealedKeys, encrypt_new_ca_keys
 
 NOW = 1_780_000_000
 DAY = 86_400

@@ -5,7 +5,7 @@ import functools
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from broker.pki.chain import encode_public_key_info
+from broker.server.rules.pki.chain import encode_public_key_info
 
 NAME = "dev.home.arpa"
 

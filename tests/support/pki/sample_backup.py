@@ -4,14 +4,14 @@ import hashlib
 
 from msgspec.structs import replace
 
-from broker.pki.backup_format import (
+from broker.common.units import UnixSeconds
+from broker.server.rules.pki.backup_format import (
     VERSION,
     BackupHeader,
     encrypt_backup_content_key,
     make_backup_key_hpke_context,
 )
-from broker.pki.recovery_kit import derive_recovery_public_key
-from broker.units import UnixSeconds
+from broker.server.rules.pki.recovery_kit import derive_recovery_public_key
 
 SECRET, KEY = bytes(range(32)), bytes(32)
 

@@ -62,7 +62,7 @@ PATHS = {
     **NODE_SUITES,
     "project": PROJECT,
     "long": LONG,
-    "cli": ("tests/cli/",),
+    "cli": ("tests/broker/cli/",),
     "heap": NEWER_PYTHON + PROCESS_FAULTS,
     "smoke": ("tests/system/faults/",),
     "journeys": ("tests/system/",),

@@ -16,19 +16,19 @@ from cryptography import x509
 from msgspec.structs import replace
 from typing_extensions import override
 
-from broker.authority import revocation_memory
-from broker.authority.crl import LOCAL_CRL, load_crls
-from broker.errors import MeshError, PeerUnreachableError
-from broker.failover import logic, member_queries
-from broker.ledger import replica, trimming
-from broker.ledger.sqlite import archive
-from broker.node import addresses
-from broker.node.ledger_factory import open_local_ledger
-from broker.node.logic.revocations import RememberedRevocations
-from broker.periodic import PeriodicTasks
-from broker.runtime.paths import resolve_node_paths
-from broker.subsystems import build_subsystems
-from broker.units import UnixSeconds
+from broker.common.errors import MeshError, PeerUnreachableError
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.units import UnixSeconds
+from broker.server.authority.revocation import memory as revocation_memory
+from broker.server.authority.signing.crl import LOCAL_CRL, load_crls
+from broker.server.cluster.failover import member_queries, restore_poll
+from broker.server.engine.node import addresses
+from broker.server.engine.node.ledger_factory import open_local_ledger
+from broker.server.engine.node.logic.revocations import RememberedRevocations
+from broker.server.ledger import replica, trimming
+from broker.server.ledger.sqlite import archive
+from broker.server.periodic import PeriodicTasks
+from broker.server.subsystems import build_subsystems
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.enrollment import CRLInstalled, InstallCRL
 from broker.wire.failover import PromoteNode, PromotionAnswer
@@ -60,7 +60,7 @@ def shortened_limits() -> Iterator[None]:
     """Shorten retries to one step, let a few rows be archived, and ignore the real network."""
     with (
         mock.patch.object(addresses, "detect_addresses", return_value=("127.0.0.1",)),
-        mock.patch.multiple(logic, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),
+        mock.patch.multiple(restore_poll, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),
         mock.patch.multiple(member_queries, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),
         mock.patch.object(revocation_memory, "REPORT_INTERVAL_MS", 1_000),
         mock.patch.multiple(trimming, KEEP_NEWEST_ROWS=2, SEGMENT_ROWS=4),

@@ -14,9 +14,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
-from broker.certfiles.ssh import encode_public_key, parse_certificate
-from broker.clock import wall_clock_s
-from broker.errors import NotFoundError
+from broker.common.certfiles.ssh import encode_public_key, parse_certificate
+from broker.common.clock import wall_clock_s
+from broker.common.errors import NotFoundError
 from broker.wire import acme, guests, ssh
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView, JoinAnswer, RevokeInvite

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.approval import ApprovalListView, ListApprovals
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.ids import Service

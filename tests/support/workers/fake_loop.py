@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from broker.wire.base import Event
 from broker.wire.events import RosterChanged, WorkAvailable
 from broker.wire.ids import Service

@@ -25,9 +25,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.client import BrokerClient
-from broker.clock import wall_clock_s
-from broker.errors import CSRRejectedError, ErrorCode, MeshError, UnavailableError
-from broker.runtime.paths import Paths
+from broker.common.clock import wall_clock_s
+from broker.common.errors import CSRRejectedError, ErrorCode, MeshError, UnavailableError
+from broker.common.runtime.paths import Paths
 from broker.wire.enrollment import (
     CreateInvite,
     InviteView,

@@ -19,8 +19,8 @@ from typing import Any, Self
 
 import msgspec
 
-from broker.clock import wall_clock_s
-from broker.errors import ErrorCode, MeshError
+from broker.common.clock import wall_clock_s
+from broker.common.errors import ErrorCode, MeshError
 from broker.wire.mesh_api import REPLY_JSON, ProblemDocument
 from broker.wire.node import NodeEndpoint
 from tests.support.polling import PATIENCE_S

@@ -1,7 +1,7 @@
 """Scripted servers and test certificates for the CRL test."""
 
 from workers.renewal.services import site_probe
-from workers.renewal.services.site_logic import UNREACHABLE, VERDICT_HEADER, Response
+from workers.renewal.services.site_verdict import UNREACHABLE, VERDICT_HEADER, Response
 
 CLIENTS = ("own", "newest", "always", "none")
 VERDICT = f"403 Forbidden\r\n{VERDICT_HEADER}: revoked\r\n"

@@ -4,8 +4,8 @@ import ssl
 
 from msgspec.structs import replace
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.roster import WhoAmI, WhoAmIAnswer
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.server_harness import (

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from workers.renewal.hookset import build_hook_environment
 from workers.shared.certificates.store import CertificateStore
 

@@ -5,10 +5,10 @@ import threading
 from collections.abc import Callable
 from typing import Any, Self
 
-from broker.runtime.paths import Paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import NotifySettings
-from broker.units import UnixSeconds
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import NotifySettings
+from broker.common.units import UnixSeconds
 from broker.wire.notifications import Notification
 from tests.support.polling import PATIENCE_S
 from tests.support.workers.fake_node import CannedResponse, RecordedRequest

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from broker.errors import LeaseLostError, MeshError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import RenewalSettings
+from broker.common.errors import LeaseLostError, MeshError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import RenewalSettings
 from broker.wire.base import Ack, Body, Request
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody

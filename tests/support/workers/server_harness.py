@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from broker.client import AsyncLink
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.ids import Service
 from tests.support.polling import PATIENCE_S
 from tests.support.workers.tls_server_test_ca import SERVER_NAME

@@ -9,18 +9,18 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.cli.node.certificates import read_last_deployment_result
-from broker.clock import wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig, read_status
-from broker.errors import NotFoundError, RenewalNotDueError
-from broker.host.service_files import SERVICES_DIR
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.pki.crl import sign_crl
-from broker.pki.csr import parse_csr
-from broker.pki.profile import GuestProfile
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import ServiceCertificateConfig, read_status
+from broker.common.errors import NotFoundError, RenewalNotDueError
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
+from broker.server.rules.pki.crl import sign_crl
+from broker.server.rules.pki.csr import parse_csr
+from broker.server.rules.pki.profile import GuestProfile
 from broker.wire.deployments import DeploymentReport
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody

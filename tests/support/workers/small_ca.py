@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.codec import encode_untagged_struct
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import BUNDLE_LABEL, KeyHolder, SignedTrustBundle, TrustBundleContents

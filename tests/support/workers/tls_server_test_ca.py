@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from broker.clock import wall_clock_s
-from broker.runtime.paths import Paths
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths
 from broker.wire.node import Membership, NodeEndpoint
 
 DAY_S = 86_400

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from broker.client import BrokerClient, Subscription
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Event
 from broker.wire.ids import Service
 from broker.wire.node import Membership, MeshView, NodeEndpoint, NodeView

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from multiprocessing import active_children, get_context
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from tests.system.faults.harness.report import format_injector_statistics
 from tests.system.faults.harness.run import SeedResult
 from tests.system.faults.harness.schedule import SEEDS_PER_MESH, InjectorWeight, generate_fault_plan

@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Self
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from broker.wire.ids import Service
 from tests.system.faults.injectors.failpoint import POINTS
 from tests.system.faults.request_tracker import RequestTracker, TrackedRequest

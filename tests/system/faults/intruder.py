@@ -14,9 +14,9 @@ from typing import Any
 
 import zmq
 
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.sockets import connect_dealer
-from broker.settings.loading import load_settings
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.sockets import connect_dealer
+from broker.common.settings.loading import load_settings
 from broker.wire.authority import LockAuthority
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode

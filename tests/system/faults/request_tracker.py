@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from broker.errors import map_error_codes_to_classes
-from broker.ledger.ledger import Ledger
-from broker.ledger.rows import JournalHead
+from broker.common.errors import map_error_codes_to_classes
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.rows import JournalHead
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import decode_journal_record, encode
 from broker.wire.enrollment import CreateInvite, JoinAnswer

@@ -15,7 +15,7 @@ from typing import Any
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.access import SetOwner
 from broker.wire.approval import ApprovalListView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from broker.authority.vault import load_ca_key_directory
+from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import encode
 from broker.wire.ids import Service

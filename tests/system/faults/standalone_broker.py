@@ -20,12 +20,12 @@ from typing import Self
 
 import zmq
 
-from broker.clock import boottime_ms
-from broker.ledger.ledger import Ledger
-from broker.oneshot.create import create_mesh
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.sockets import connect_dealer
-from broker.settings.loading import load_settings
+from broker.common.clock import boottime_ms
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.sockets import connect_dealer
+from broker.common.settings.loading import load_settings
+from broker.server.ledger.ledger import Ledger
+from broker.server.subcommands.create import create_mesh
 from broker.wire.base import Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service

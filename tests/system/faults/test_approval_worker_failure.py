@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.demo.steps.join import compute_totp_code
-from broker.runtime.exit_codes import Exit
+from broker.cli.demo.steps.join import compute_totp_code
+from broker.common.runtime.exit_codes import Exit
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.clock import wall_clock_s
-from broker.runtime.exit_codes import Exit
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.exit_codes import Exit
 from tests.support.faults.shim.preload_libraries import ClockShim, needs_compiler
 from tests.support.mesh.fake_hosts import FakeHosts, create_fake_hosts
 from tests.support.polling import eventually

@@ -20,7 +20,7 @@ pytestmark = [
     pytest.mark.mesh,
     needs_compiler,
 ]
-NO_BOOT_GRACE = "from broker.node.logic import clock; clock.BOOT_GRACE_MS = 0"
+NO_BOOT_GRACE = "from broker.server.engine.node.logic import clock; clock.BOOT_GRACE_MS = 0"
 """A node accepts a clock jump soon after boot, and this machine may have just booted."""
 
 

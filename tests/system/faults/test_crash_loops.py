@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.clock import boottime_ms
-from broker.runtime.restart_backoff import EXITS_BEFORE_BACKOFF
+from broker.common.clock import boottime_ms
+from broker.common.runtime.restart_backoff import EXITS_BEFORE_BACKOFF
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.ports import reserve_ports
 from tests.system.faults.crashable_node import CrashableNode

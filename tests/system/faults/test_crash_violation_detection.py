@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from broker.errors import ConflictError, MeshError, StorageError
+from broker.common.errors import ConflictError, MeshError, StorageError
 from broker.wire.base import Ack, Reply
 from broker.wire.codec import convert_error_to_reply
 from broker.wire.messages import ReplyEnvelope

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.cli.commands.node.join import ALREADY_MEMBER
-from broker.runtime.exit_codes import Exit
+from broker.cli.commands.join.command import ALREADY_MEMBER
+from broker.common.runtime.exit_codes import Exit
 from tests.support.mesh.fake_hosts import ROOT, FakeHosts, create_fake_hosts
 from tests.support.ports import reserve_ports
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from broker.clock import wall_clock_s
-from broker.runtime.exit_codes import Exit
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.exit_codes import Exit
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports

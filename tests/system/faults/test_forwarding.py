@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
 from tests.support.ports import reserve_ports
 from tests.support.postgres_cluster import running_postgres_cluster

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.ports import reserve_ports

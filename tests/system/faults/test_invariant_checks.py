@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from broker.errors import ErrorCode
+from broker.common.errors import ErrorCode
 from tests.system.faults.harness import invariants
 from tests.system.faults.harness.client import is_final_rejection
 from tests.system.faults.harness.http_probe import Outcome, classify_response

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from broker.pki.crl import list_crl_serials, parse_pem_crls
+from broker.server.rules.pki.crl import list_crl_serials, parse_pem_crls
 from tests.support.documented_commands import DocumentedCommand
 from tests.support.faults.runbook import RunbookRunner
 from tests.support.polling import eventually

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import requests
 
-from broker.runtime.log_events import EventName
+from broker.common.runtime.log_events import EventName
 from broker.wire.metrics import Metric
 from tests.support.faults.real_node import RealNode
 from tests.support.metrics_helpers import Samples, get_metric_value, parse_prometheus_samples

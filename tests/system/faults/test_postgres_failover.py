@@ -17,8 +17,8 @@ import pytest
 import requests
 from cryptography import x509
 
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from broker.wire.revocation_checks import VERDICT_HEADER
 from tests.support.faults.node_control import get_node_role, kill_node
 from tests.support.faults.real_node import RealNode
@@ -27,7 +27,7 @@ from tests.support.ports import reserve_ports
 from tests.support.postgres_cluster import PostgresCluster, running_postgres_cluster
 from tests.support.revocation.clients import encode_header
 from tests.support.workers.hook_helpers import add_shell_hook
-from workers.gateway.check.logic import CERTIFICATE_HEADERS
+from workers.gateway.check.admission import CERTIFICATE_HEADERS
 
 PORT = reserve_ports()
 FAST_FAILOVER = ('failover.tick="500ms"', 'failover.grace="4s"', 'failover.stagger="1s"')

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.ports import reserve_ports
 from tests.system.faults.users_scenario import (
     BROKER_USER,

@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.cli.node.supervisor import Supervisor
 from broker.client import BrokerClient
-from broker.errors import RenewalInProgressError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import load_settings
-from broker.units import UnixSeconds
+from broker.common.errors import RenewalInProgressError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import load_settings
+from broker.common.units import UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import AuthenticatedPeer, GetMember, MemberView

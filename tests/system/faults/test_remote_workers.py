@@ -13,10 +13,10 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
-from broker.settings.loading import load_settings
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.zmq_curve_keys import get_curve_key_directory, read_key_pair
+from broker.common.settings.loading import load_settings
 from tests.support.faults.real_node import SETTINGS, RealNode
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.ports import reserve_ports

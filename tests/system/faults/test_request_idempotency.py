@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.handlers import HANDLERS
+from broker.server.handlers import HANDLERS
 from broker.wire.base import ErrorReply, Request
 from broker.wire.failover import CloseMergeConflictReview, PromoteNode, StepDown
 from broker.wire.notifications import SendTestNotification

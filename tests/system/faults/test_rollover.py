@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports

@@ -11,7 +11,7 @@ from typing import Any, cast
 import pytest
 import zmq
 
-from broker.runtime.sockets import connect_dealer
+from broker.common.runtime.sockets import connect_dealer
 from broker.wire.authority import LockAuthority
 from broker.wire.base import ErrorReply, Reply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode

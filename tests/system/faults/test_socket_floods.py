@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import assert_stays_true, eventually
 from tests.support.ports import reserve_ports

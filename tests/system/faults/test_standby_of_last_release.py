@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from broker.wire import codec
 from tests.support import sample_messages
 from tests.support.faults.runbook import ADDRESSES, RunbookRunner
@@ -31,7 +31,7 @@ CHANGES = (
     ("backup", "schedule", "--keep", "3"),
 )
 PRINT_REQUESTS = """
-from broker.handlers import HANDLERS
+from broker.server.handlers import HANDLERS
 from broker.wire import codec, messages
 from sample_messages import make_sample_message
 for kind, declared in HANDLERS.items():

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from broker.client.sync_client import BrokerClient
-from broker.oneshot.create import create_mesh
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import load_settings
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import load_settings
+from broker.server.subcommands.create import create_mesh
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from tests.support.faults.real_node import RealNode

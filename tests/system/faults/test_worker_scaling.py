@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.demo.tls import NonReconnectingTLSConnection, TLSEndpoint, fetch_served_serial
+from broker.cli.demo.tls import NonReconnectingTLSConnection, TLSEndpoint, fetch_served_serial
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.ports import reserve_ports

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.mesh_api import HeartbeatBody
 from broker.wire.signed_statements import SignedStatementGossip
 from tests.support.lab.host import LabHost

@@ -9,7 +9,7 @@ import sys
 
 from zeroconf import IPVersion, ServiceInfo, Zeroconf
 
-from broker.settings.sections import Discovery
+from broker.common.settings.sections import Discovery
 
 
 def main() -> int:

@@ -7,11 +7,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.pki.authority import der_to_pem
-from broker.pki.bundle import sign_bundle
-from broker.pki.csr import parse_csr
-from broker.pki.profile import LeafProfile
+from broker.common.clock import wall_clock_s
+from broker.server.rules.pki.authority import der_to_pem
+from broker.server.rules.pki.bundle import sign_bundle
+from broker.server.rules.pki.csr import parse_csr
+from broker.server.rules.pki.profile import LeafProfile
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.node import Membership
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents

@@ -17,7 +17,7 @@ from tests.support.lab.host import LabHost
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
 from tests.system.lab.network_layouts import ApplyLayout
-from workers.validator.logic import LOOPBACK
+from workers.validator.address_rules import LOOPBACK
 
 pytestmark = [pytest.mark.mesh, pytest.mark.timeout(420)]
 CA, CLIENT, DNS_SERVER = "192.168.78.1", "192.168.78.2", "192.168.78.3"

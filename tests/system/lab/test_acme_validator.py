@@ -18,7 +18,7 @@ import sys
 from contextlib import closing
 from functools import partial
 import msgspec
-from broker.settings.sections import Discovery
+from broker.common.settings.sections import Discovery
 from broker.wire.work import ValidateChallenge
 from workers.shared.peers.threaded_calls import ThreadedCalls
 from workers.shared.peers.abortable_sockets import OpenSockets

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.polling import eventually
 from tests.system.lab.network_layouts import ApplyLayout
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from broker.wire.failover import StandbyListEntry, StandbyListView
 from tests.support.lab.host import LabHost
 from tests.support.lab.hosts import Lab

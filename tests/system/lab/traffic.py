@@ -11,7 +11,7 @@ import socket
 import sys
 from collections.abc import Callable
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 
 QUIET_S = 0.3
 """After the sender has finished, stop waiting when nothing arrives for this long."""

@@ -5,7 +5,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import install_certmesh
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually

@@ -11,9 +11,9 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
-from broker.clock import boottime_ms
-from broker.runtime.exit_codes import Exit
-from broker.units import DAY_S
+from broker.common.clock import boottime_ms
+from broker.common.runtime.exit_codes import Exit
+from broker.common.units import DAY_S
 from tests.support.polling import eventually
 from tests.system.packaging.deployment_site import ALERTS, RECEIVER
 from tests.system.packaging.home import PASSPHRASE, Home

@@ -8,7 +8,7 @@ import shutil
 import struct
 from pathlib import Path
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from tests.support.faults.shim.preload_libraries import compile_preload_library
 from tests.support.packaging.systemd_container import SystemdContainer
 

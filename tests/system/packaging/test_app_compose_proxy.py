@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml  # comes with schemathesis
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test

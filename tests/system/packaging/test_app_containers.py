@@ -6,7 +6,7 @@ import shlex
 import pytest
 import yaml  # comes with schemathesis
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import needs_debian_host
 from tests.support.polling import eventually
 from tests.system.packaging import application_site, debian_host, engines

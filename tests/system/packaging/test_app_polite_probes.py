@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import needs_debian_host
 from tests.support.polling import eventually
 from tests.system.packaging import application_site, debian_host, engines
@@ -69,8 +69,8 @@ for _ in range(6):
 """
 PROBES = """
 import sys
-from broker.host.tls_probe import fetch_certificate_chain
-from broker.settings.probe_target import parse_tls_probe_target
+from broker.common.host.tls_probe import fetch_certificate_chain
+from broker.common.settings.probe_target import parse_tls_probe_target
 for _ in range(20):
     fetch_certificate_chain(parse_tls_probe_target(sys.argv[1]), "", 30)
 """

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import needs_debian_host
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
@@ -201,8 +201,8 @@ PRESETS = {
     "cockpit": Server(9090, COCKPIT, COCKPIT_VISITS),
 }
 PROBES = """
-from broker.host.tls_probe import fetch_certificate_chain
-from broker.settings.probe_target import TLSProbeTarget
+from broker.common.host.tls_probe import fetch_certificate_chain
+from broker.common.settings.probe_target import TLSProbeTarget
 for _ in range(200):
     fetch_certificate_chain(TLSProbeTarget("mysql", "127.0.0.1", 3306), "", 30)
 """

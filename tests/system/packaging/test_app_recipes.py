@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import needs_debian_host
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test

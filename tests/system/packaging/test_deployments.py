@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli.service.crontab import format_crontab_line
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.documented_commands import parse_documented_commands
 from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.polling import eventually

@@ -17,9 +17,9 @@ from datetime import datetime
 
 import pytest
 
-from broker.clock import wall_clock_s
-from broker.notifications.logic.delivery import INDIVIDUAL_MAX, WINDOW_MS
-from broker.runtime.exit_codes import Exit
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.exit_codes import Exit
+from broker.server.monitoring.notifications.logic.delivery import INDIVIDUAL_MAX, WINDOW_MS
 from tests.support.packaging.debian_package import (
     build_package,
     install_certmesh,

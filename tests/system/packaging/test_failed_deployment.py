@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.polling import eventually
 from tests.system.packaging import debian_host

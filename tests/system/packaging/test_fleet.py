@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.lab.host import ROOT
 from tests.support.packaging.debian_package import (
     build_package,

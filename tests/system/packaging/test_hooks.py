@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from broker.clock import wall_clock_s
-from broker.runtime.exit_codes import Exit
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.exit_codes import Exit
 from tests.support.lab.host import ROOT
 from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
 from tests.support.packaging.systemd_container import SystemdContainer

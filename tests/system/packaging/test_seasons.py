@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
-from broker.clock import boottime_ms
-from broker.units import DAY_S
+from broker.common.clock import boottime_ms
+from broker.common.units import DAY_S
 from tests.support.faults.shim.preload_libraries import needs_compiler
 from tests.support.packaging.debian_package import build_package, needs_debian_host
 from tests.support.polling import TIME_SCALE, eventually

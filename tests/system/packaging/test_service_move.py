@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.debian_package import (
     build_package,
     install_certmesh,

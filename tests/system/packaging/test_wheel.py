@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli.commands.version import read_commit
-from broker.runtime.exit_codes import Exit
+from broker.common.runtime.exit_codes import Exit
 from tests.support.packaging.wheel import ROOT, build_wheel_offline
 from tests.support.ports import reserve_ports
 
@@ -87,10 +87,10 @@ def test_up_command_restarts_a_node_after_its_wheel_is_upgraded(
     assert installed_wheel.run_certmesh_json("up", "--timeout", "3m")["started"]
     assert installed_wheel.run("status").returncode in {0, 3}
     pin = installed_wheel.run_certmesh_json("ca", "show")["pin"]
-    installed_wheel.append_to_source("broker/serve.py")
+    installed_wheel.append_to_source("broker/server/serve.py")
     assert not installed_wheel.run_certmesh_json("up", "--timeout", "3m")["started"]
 
-    for source in ("broker/serve.py", "workers/gateway/service.py"):
+    for source in ("broker/server/serve.py", "workers/gateway/service.py"):
         installed_wheel.append_to_source(source, "# a later commit\n")
         assert installed_wheel.run("reload").returncode == Exit.CONFLICT
         assert installed_wheel.run_certmesh_json("up", "--timeout", "3m")["started"]

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.serialization import pkcs12
 from playwright.sync_api import Browser, Page, expect
 
-from broker.certfiles.certificate_formats import generate_key
-from broker.display.formatting import group_digits
+from broker.common.certfiles.certificate_formats import generate_key
+from broker.common.display.formatting import group_digits
 from tests.support.mesh.fake_hosts import FakeHosts, create_fake_hosts
 from tests.support.pages.browser import CHROMIUM, launch_chromium
 from tests.support.polling import eventually

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.errors import MalformedMessageError
-from broker.units import UnixSeconds
+from broker.common.errors import MalformedMessageError
+from broker.common.units import UnixSeconds
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Reply, Request
 from broker.wire.console_api import CreateInviteBody

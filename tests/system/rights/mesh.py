@@ -17,15 +17,15 @@ from typing import Any, Self
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.clock import wall_clock_s
-from broker.node.ledger_factory import open_local_ledger
-from broker.node.membership import write_membership
-from broker.oneshot.create import create_mesh
-from broker.pki import key_transfer
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.replication.logic.pages import pack_unreplicated_entries
-from broker.subsystems import build_subsystems
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.units import UnixSeconds
+from broker.server.cluster.replication.logic.pages import pack_unreplicated_entries
+from broker.server.engine.node.ledger_factory import open_local_ledger
+from broker.server.engine.node.membership import write_membership
+from broker.server.rules.pki import key_transfer
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
+from broker.server.subcommands.create import create_mesh
+from broker.server.subsystems import build_subsystems
 from broker.wire.base import Ack
 from broker.wire.codec import encode_journal_record
 from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer

@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from broker.client import BrokerClient
-from broker.clock import wall_clock_s
-from broker.errors import MeshError
-from broker.pki.authority import compute_sha256_fingerprint, der_to_pem
-from broker.runtime.paths import resolve_node_paths
-from broker.settings.loading import load_settings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.loading import load_settings
+from broker.server.rules.pki.authority import compute_sha256_fingerprint, der_to_pem
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 import zmq
 
-from broker.errors import ForbiddenError
-from broker.runtime.sockets import connect_dealer, connect_tcp, create_remote_dealer
-from broker.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
+from broker.common.errors import ForbiddenError
+from broker.common.runtime.sockets import connect_dealer, connect_tcp, create_remote_dealer
+from broker.common.runtime.zmq_curve_keys import CurveKeyPair, generate_key_pair
 from broker.wire.base import ErrorReply, Request
 from broker.wire.codec import WIRE_VERSION, decode_reply_envelope, encode
 from broker.wire.ids import Service

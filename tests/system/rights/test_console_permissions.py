@@ -14,7 +14,7 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.acme import CreateGuestEABCredentials
 from broker.wire.api import get_endpoint
 from broker.wire.enrollment import IssuedCertificateChain

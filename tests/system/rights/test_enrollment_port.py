@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire import renewal_proofs
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.polling import eventually

@@ -23,12 +23,12 @@ from cryptography.x509.ocsp import OCSPRequestBuilder
 from msgspec.structs import replace
 
 from broker.cli.truststore.download import download_trust_anchor
-from broker.clock import wall_clock_s
-from broker.display.formatting import group_digits
-from broker.errors import PinMismatchError, UnavailableError
-from broker.pki.authority import CAProfile, CreatedAuthority, create_authority
-from broker.runtime.paths import Paths
-from broker.settings.sections import ListenSettings, OCSPSettings, Settings
+from broker.common.clock import wall_clock_s
+from broker.common.display.formatting import group_digits
+from broker.common.errors import PinMismatchError, UnavailableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import ListenSettings, OCSPSettings, Settings
+from broker.server.rules.pki.authority import CAProfile, CreatedAuthority, create_authority
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.ids import Service
 from broker.wire.ocsp import GetOCSPResponse, OCSPReply

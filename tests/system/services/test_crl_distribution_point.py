@@ -8,7 +8,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.certfiles.ca_certificate import get_crl_url
+from broker.common.certfiles.ca_certificate import get_crl_url
 from tests.support.pki.openssl_helpers import run_command_in_directory
 from tests.support.polling import eventually
 from tests.support.services.chain_verifiers import ChainVerifier

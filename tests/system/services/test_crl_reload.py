@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.settings.probe_target import TLSProbeTarget
+from broker.common.settings.probe_target import TLSProbeTarget
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually
 from tests.support.services.doc_examples import read_recipe_block

@@ -15,7 +15,7 @@ import pytest
 import requests
 from joserfc import jwk
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from tests.support.faults.real_node import RealNode
 from tests.support.login.programs import open_laptop, run_provider
 from tests.support.login.servers import FakeProvider, get_root_pem, serve_fake_provider

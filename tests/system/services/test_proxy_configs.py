@@ -9,9 +9,9 @@ import requests
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.cli.commands.certificates.services import shared_port
-from broker.display import proxy_configs
-from broker.host import listeners
+from broker.cli.commands.trust import shared_port
+from broker.common.display import proxy_configs
+from broker.common.host import listeners
 from broker.wire.guests import GuestCertificateIssued, GuestUse, IssueGuestCertificate
 from broker.wire.ids import Service
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from typing_extensions import override
 
-from broker.settings.loading import parse_settings
+from broker.common.settings.loading import parse_settings
 from tests.support.polling import eventually
 from tests.support.services.doc_examples import (
     adapt_doc_example_for_test,

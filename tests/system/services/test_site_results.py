@@ -8,7 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.host import tls_session
+from broker.common.host import tls_session
 from tests.support.ports import reserve_ports
 from tests.support.services.third_party_programs import (
     find_program_or_skip_test,
@@ -16,8 +16,8 @@ from tests.support.services.third_party_programs import (
     wait_for_port,
 )
 from tests.support.workers.small_ca import DAY, SmallCA, certificate_der_to_pem, now
-from workers.renewal.services.site_logic import classify
 from workers.renewal.services.site_probe import fetch_response
+from workers.renewal.services.site_verdict import classify
 
 SITES = {
     "enforced": "ssl_verify_client on; ssl_crl newest.crl;",

@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from msgspec.structs import replace
 
-from broker.certfiles.ca_certificate import has_critical_name_constraints
-from broker.clock import wall_clock_s
-from broker.pki.authority import CreatedAuthority, der_to_pem
-from broker.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
+from broker.common.certfiles.ca_certificate import has_critical_name_constraints
+from broker.common.clock import wall_clock_s
+from broker.server.rules.pki.authority import CreatedAuthority, der_to_pem
+from broker.server.rules.pki.renew_issuer import IntermediateProfile, reissue_issuing_certificate
 from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServiceCertificate
 from broker.wire.ids import Service
 from broker.wire.renewal import RenewalAnswer

@@ -18,7 +18,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.host import openssh
+from broker.common.host import openssh
 from broker.wire.ssh import SSHCertificateEntry, SSHCertificatesView
 from tests.support.lab.host import ROOT, LabHost
 from tests.support.lab.hosts import Lab, lab_skip_reason

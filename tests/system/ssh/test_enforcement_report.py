@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from broker.roster.revocation_warnings import GRACE_S
+from broker.server.holders.revocation_publishing.lagging_hosts import GRACE_S
 from broker.wire.enforcement import EnforcementView
 from broker.wire.inventory import CertificatesView, HolderKind
 from broker.wire.node import StatusView

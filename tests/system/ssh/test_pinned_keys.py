@@ -8,7 +8,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from broker.cli.ssh import config, pinned_keys, plan, server
-from broker.host import openssh
+from broker.common.host import openssh
 from broker.wire.ssh import SSHTrustView
 from broker.wire.ssh_formats import encode_krl, hash_public_key
 from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHRevocations, SSHTrust

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from broker.host import openssh
+from broker.common.host import openssh
 from broker.wire.failover import StandbyListView
 from broker.wire.rollover import RolloverView
 from tests.support.lab.host import ROOT

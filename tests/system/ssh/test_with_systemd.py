@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from broker.host import openssh
+from broker.common.host import openssh
 from tests.support.login import programs
 from tests.support.packaging import debian_package
 from tests.support.packaging.systemd_container import SystemdContainer, boot_container

@@ -3,25 +3,25 @@
 import msgspec
 import pytest
 
-from broker.errors import SettingsError
-from broker.runtime.paths import Paths
-from broker.settings.sections import ApprovalSettings
+from broker.common.errors import SettingsError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import ApprovalSettings
 from broker.wire import operator_names
 from broker.wire.work import RequestApproval
-from workers.approval import logic
+from workers.approval import prompt_rules
 from workers.approval.decider import DenyAllDecider, LeavePendingDecider
 from workers.approval.decider_factory import (
     extract_decider_option,
     make_approval_decider,
     resolve_operator_name,
 )
-from workers.approval.logic import (
+from workers.approval.prompt import PromptDecider
+from workers.approval.prompt_rules import (
     describe_join_request,
     format_approval_prompt,
     parse_yes_no,
     sanitize_text,
 )
-from workers.approval.prompt import PromptDecider
 from workers.shared.os_accounts import get_current_os_account, is_system_or_nologin_account
 
 ITEM = RequestApproval(
@@ -72,8 +72,8 @@ def test_parse_yes_no_accepts_only_clear_answers(line: str, meaning: object) -> 
 
 
 def test_describe_queue_reports_pending_count() -> None:
-    assert logic.describe_pending_count(2) == "2 waiting for approval"
-    assert logic.describe_pending_count(0) == "no pending requests"
+    assert prompt_rules.describe_pending_count(2) == "2 waiting for approval"
+    assert prompt_rules.describe_pending_count(0) == "no pending requests"
 
 
 def test_decider_option_is_extracted_from_arguments() -> None:

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.display.duration import Duration
-from broker.errors import ForbiddenError, LeaseLostError, NotPrimaryError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.duration import Duration
+from broker.common.errors import ForbiddenError, LeaseLostError, NotPrimaryError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.approval import ApprovalListView, JoinApprovalRequest, ListApprovals
 from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
@@ -40,9 +40,9 @@ from tests.support.workers.worker_loop_helpers import (
     start_worker_process,
 )
 from workers.approval.decider import DenyAllDecider, LeavePendingDecider
-from workers.approval.logic import AUTO_DENY_REASON
 from workers.approval.loop import PERIOD_MS, ApprovalLoop
 from workers.approval.prompt import PromptDecider
+from workers.approval.prompt_rules import AUTO_DENY_REASON
 from workers.approval.terminal import Terminal
 from workers.shared.loop import IterationResult
 from workers.shared.peers.threaded_calls import Waiter

@@ -15,13 +15,13 @@ import msgspec
 import pytest
 from msgspec.structs import asdict
 
-from broker.clock import boottime_ms
-from broker.errors import LeaseLostError, SettingsError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.runtime.secret_file import read_secret_file
-from broker.settings.loading import parse_settings
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import LeaseLostError, SettingsError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.secret_file import read_secret_file
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import Settings
 from broker.wire.base import Reply, Request
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.work import ApprovalResult, CompleteWork, ExtendLease, ReleaseLease

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.units import UnixSeconds
 from broker.wire.work import ApprovalResult
 from tests.support.workers.approval_harness import ITEM
 from workers.approval.webhook_protocol import (

@@ -1,7 +1,7 @@
 """The console's admin API on a Unix socket, in front of a stub broker."""
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.enrollment import (
     CreateInvite,
     InviteView,

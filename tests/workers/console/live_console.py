@@ -8,7 +8,7 @@ from pathlib import Path
 
 import requests
 
-from broker.settings.loading import load_settings
+from broker.common.settings.loading import load_settings
 from broker.wire.ids import Service
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.support.mesh.broker_process import create_stopped_mesh, run_broker_process

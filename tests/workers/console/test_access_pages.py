@@ -11,7 +11,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 from broker.wire.api import get_endpoint
 from broker.wire.approval import JoinApprovalRequest
 from broker.wire.end_access import EndAccess

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from broker.errors import ForbiddenError
+from broker.common.errors import ForbiddenError
 from broker.wire.audit import AuditView, ListAudit
 from broker.wire.base import Ack, Request
 from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess, WithdrawDashboardAccess

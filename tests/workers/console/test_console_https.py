@@ -10,7 +10,7 @@ import requests
 from cryptography import x509
 
 from broker.cli.node.readiness import accepts_tcp_connections
-from broker.errors import ConflictError, UnavailableError
+from broker.common.errors import ConflictError, UnavailableError
 from tests.support.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server
 from tests.support.polling import PATIENCE_S, eventually
 from tests.support.ports import reserve_ports

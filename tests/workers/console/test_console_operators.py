@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import pytest
 
 from broker.cli.api.client import APIClient
-from broker.errors import MalformedMessageError, UnavailableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import MalformedMessageError, UnavailableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire import operator_names
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.errors import PolicyRefusedError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import PolicyRefusedError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.enrollment import (
     EnrollmentView,
     FinishTOTPRotation,

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import requests
 
-from broker.errors import BadCredentialError
-from broker.units import Millis
+from broker.common.errors import BadCredentialError
+from broker.common.units import Millis
 from broker.wire.approval import DecideApproval
 from broker.wire.failover import NominateStandby, TriggerRosterSync
 from broker.wire.inventory import RevokeCertificate

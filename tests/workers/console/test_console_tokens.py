@@ -13,10 +13,10 @@ import pytest
 import requests
 from msgspec.structs import replace
 
-from broker.errors import BadCredentialError, SettingsError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import BadCredentialError, SettingsError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.audit import ListAudit
 from broker.wire.base import Ack
 from broker.wire.enrollment import CreateInvite, InviteView

@@ -14,12 +14,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from broker.clock import wall_clock_s
-from broker.errors import BadPassphraseError, NotPrimaryError, WithheldError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
-from broker.settings.sections import ListenSettings, Settings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.errors import BadPassphraseError, NotPrimaryError, WithheldError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import ListenSettings, Settings
+from broker.common.units import UnixSeconds
 from broker.wire.approval import ApprovalView, DecideApproval, JoinApprovalRequest
 from broker.wire.authority import CAInfoView, LockAuthority, UnlockAuthority
 from broker.wire.base import Ack
@@ -66,7 +66,7 @@ from tests.workers.console.console_harness import (
     expected_operator_name,
     make_invite_view,
 )
-from workers.console.logic import ROOT_UID, require_node_user_or_root
+from workers.console.api_rules import ROOT_UID, require_node_user_or_root
 from workers.console.routes import BROKER_ROUTES
 from workers.console.service import ConsoleService
 from workers.shared.httpserver.connection import ConnectionOrigin

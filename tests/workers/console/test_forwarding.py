@@ -15,12 +15,13 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from broker import errors
-from broker.authority import machine_key, policy
 from broker.client.protocol import unwrap_reply
-from broker.clock import boottime_ms, wall_clock_s
-from broker.handlers import HANDLERS
-from broker.node import standby_levels
+from broker.common import errors
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.server.authority.keys import machine_key
+from broker.server.authority.names import policy
+from broker.server.engine.peers import standby_levels
+from broker.server.handlers import HANDLERS
 from broker.wire import codec, guests
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, Body, Reply, Request
@@ -567,7 +568,7 @@ def test_primary_that_lacks_dry_run_refuses_it(
         )
 
     older = SimpleNamespace(**vars(codec) | {"decode_request_envelope": decode_without_dry_run})
-    monkeypatch.setattr("broker.replication.forwarding.codec", older)
+    monkeypatch.setattr("broker.server.cluster.replication.forwarding.codec", older)
     envelope = encode_envelope(msgspec.structs.replace(sent, dry_run=True))
     with pytest.raises(errors.ForbiddenError, match="same release"):
         send_to_primary(mesh, "birch", envelope)

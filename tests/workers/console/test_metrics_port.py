@@ -9,10 +9,10 @@ import pytest
 import requests
 from msgspec.structs import replace
 
-from broker.errors import RevokedError, SettingsError
-from broker.runtime.metrics import LABEL_LENGTH_MAX, OTHER, SERIES_MAX, MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import RevokedError, SettingsError
+from broker.common.runtime.metrics import LABEL_LENGTH_MAX, OTHER, SERIES_MAX, MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.ids import Service
 from broker.wire.liveness import WorkerHeartbeat
 from broker.wire.metrics import GetMetrics, Metric, MetricSample, MetricsView

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.cli.context import SYSTEM_HOME
-from broker.display.hints import Shell
+from broker.common.display.hints import Shell
 from broker.wire.problems import Action, HealthProblem, build_problem
 from tests.support.suggested_commands import ROOT, get_command_line_error
 from workers.console.site.commands import Advice, Commands, detect_shell

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.errors import ForbiddenError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import ForbiddenError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.ids import Service
 from broker.wire.remote_workers import (
     AuthorizeRemoteWorker,

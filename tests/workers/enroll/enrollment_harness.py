@@ -7,12 +7,12 @@ from typing import Any
 import msgspec
 from cryptography import x509
 
-from broker.clock import wall_clock_s
-from broker.errors import BadCredentialError
-from broker.runtime.paths import Paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.errors import BadCredentialError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.enrollment import IssuedCertificateChain, JoinAnswer, PublicMeshInfoReply
 from broker.wire.invite import encode_invite
 from broker.wire.mesh_api import InviteTicket, JoinBody
@@ -20,8 +20,8 @@ from broker.wire.node import NodeEndpoint
 from broker.wire.roster import WhoAmIAnswer
 from tests.support.workers.fake_node import FakeNode, RecordedRequest, Table
 from tests.support.workers.small_ca import DOMAIN, SmallCA
+from workers.enroll.join_rules import EnrollRequest
 from workers.enroll.joining import JoinAttempt
-from workers.enroll.logic import EnrollRequest
 
 SECRET = "an-invite-secret"
 

@@ -17,9 +17,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from broker.clock import wall_clock_s
-from broker.display.wordlist import load_wordlist
-from broker.errors import (
+from broker.common.clock import wall_clock_s
+from broker.common.display.wordlist import load_wordlist
+from broker.common.errors import (
     ApprovalDeniedError,
     BadCredentialError,
     CALockedError,
@@ -35,8 +35,8 @@ from broker.errors import (
     PinMismatchError,
     WithheldError,
 )
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from broker.wire.mesh_api import InviteEndpoint
 from broker.wire.node import Membership
 from broker.wire.reasons import Reason
@@ -58,7 +58,7 @@ from tests.workers.enroll.enrollment_harness import (
     invite,
     make_joining_host_settings,
 )
-from workers.enroll.logic import get_exit_status_for_error, parse_ca_url, parse_port
+from workers.enroll.join_rules import get_exit_status_for_error, parse_ca_url, parse_port
 from workers.shared.certificates.store import CertificateStore
 
 REPOSITORY = Path(__file__).parents[3]
@@ -496,7 +496,7 @@ def test_join_interrupted_before_installation_resumes_without_a_new_request(
         raise PowerCutError
 
     with monkeypatch.context() as patch:
-        patch.setattr("workers.enroll.logic.build_membership", simulate_power_cut)
+        patch.setattr("workers.enroll.join_rules.build_membership", simulate_power_cut)
         with pytest.raises(PowerCutError):
             join_runner.run(invite=invite(fake_primary, ca))
     assert not paths.membership.exists()

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.errors import CALockedError, PeerUnreachableError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.errors import CALockedError, PeerUnreachableError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from tests.support.workers.fake_node import FakeNode
 from tests.support.workers.small_ca import SmallCA, derive_member_id
 from tests.workers.enroll.enrollment_harness import (

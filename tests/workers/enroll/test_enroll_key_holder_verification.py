@@ -5,8 +5,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.errors import BundleRejectedError
+from broker.common.clock import wall_clock_s
+from broker.common.errors import BundleRejectedError
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.roster import SignedTrustBundle
 from tests.support.workers.small_ca import SmallCA

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.clock import wall_clock_s
-from broker.errors import ClockSkewError, PeerUnreachableError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.clock import wall_clock_s
+from broker.common.errors import ClockSkewError, PeerUnreachableError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from tests.support.workers.fake_node import FakeNode
 from tests.support.workers.small_ca import DAY, DOMAIN, SmallCA, certificate_der_to_pem, now
 from tests.workers.enroll.enrollment_harness import (

@@ -6,15 +6,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import (
+from broker.common.errors import (
     ConflictError,
     NoMeshError,
     NotPrimaryError,
     PeerUnreachableError,
     RevokedError,
 )
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint

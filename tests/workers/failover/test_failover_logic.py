@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import NotAMemberError, PeerUnreachableError
+from broker.common.errors import NotAMemberError, PeerUnreachableError
 from broker.wire.failover_probes import (
     DiscoveredMDNSService,
     FailoverPlan,
@@ -21,7 +21,7 @@ from broker.wire.mesh_api import KeyHolderProbeBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.signed_statements import SignedStatementGossip
 from tests.support.workers.worker_loop_helpers import GOSSIP, PIN, endpoint, make_role_report
-from workers.failover.logic import (
+from workers.failover.probe_rules import (
     HINT_ADDRESSES_MAX,
     HINTED_PROBES_MAX,
     HINTS_MAX,

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.display.duration import Duration
-from broker.errors import CALockedError, UnavailableError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Discovery, FailoverSettings, Settings
+from broker.common.duration import Duration
+from broker.common.errors import CALockedError, UnavailableError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Discovery, FailoverSettings, Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import RoleChanged
 from broker.wire.failover_probes import (

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from zeroconf import IPVersion, ServiceInfo, Zeroconf
 
-from broker.clock import boottime_ms
-from broker.runtime.log_events import EventName
-from broker.settings.sections import Discovery
+from broker.common.clock import boottime_ms
+from broker.common.runtime.log_events import EventName
+from broker.common.settings.sections import Discovery
 from broker.wire.failover_probes import DiscoveredMDNSService, MDNSAnnouncement
 from broker.wire.mdns_name import build_mdns_service_label
 from tests.support.polling import assert_stays_true, eventually

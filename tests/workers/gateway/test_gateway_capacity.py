@@ -9,8 +9,8 @@ from collections.abc import Iterator
 import pytest
 from msgspec.structs import replace
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import ListenSettings, Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import ListenSettings, Settings
 from broker.wire.ids import Service
 from broker.wire.roster import WhoAmI
 from tests.support.polling import eventually

@@ -14,10 +14,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import ForbiddenError, ForkedError, StaleTermError, WithheldError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import ForbiddenError, ForkedError, StaleTermError, WithheldError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire import copy_transfer
 from broker.wire.base import Ack, Request
 from broker.wire.failover_probes import HelloAnswer, KeyHolderProbe

@@ -10,11 +10,11 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.errors import NotPrimaryError, RevokedError, ThrottledError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import NotPrimaryError, RevokedError, ThrottledError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     GetCACertificatesAndCRLs,

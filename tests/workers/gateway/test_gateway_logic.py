@@ -2,7 +2,7 @@
 
 import pytest
 
-from broker.errors import (
+from broker.common.errors import (
     BusyError,
     ErrorCode,
     MalformedMessageError,
@@ -10,15 +10,15 @@ from broker.errors import (
     SettingsError,
     map_error_codes_to_classes,
 )
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.roster import AuthenticatedPeer
 from tests.support.stub_broker import make_unenrolled_node_view
 from workers.gateway import peer_identity
-from workers.gateway.logic import (
+from workers.gateway.peer_identity import decode_peer_certificate
+from workers.gateway.request_rules import (
     check_peer_certificate_not_expired,
     parse_client_trust_bundle_version,
 )
-from workers.gateway.peer_identity import decode_peer_certificate
 from workers.gateway.routes import ENROLL_ROUTES, MESH_ROUTES
 from workers.shared.httpserver.health import (
     HealthStatus,

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from broker.wire.events import CertificateChanged
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.roster import WhoAmI, WhoAmIAnswer

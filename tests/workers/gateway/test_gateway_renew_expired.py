@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from broker.errors import CALockedError, CertificateExpiredError, NotPrimaryError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import CALockedError, CertificateExpiredError, NotPrimaryError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, MeshView

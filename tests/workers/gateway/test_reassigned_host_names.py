@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import pytest
 from cryptography import x509
 
-from broker.errors import PeerUnreachableError
-from broker.runtime.paths import Paths
+from broker.common.errors import PeerUnreachableError
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.reasons import Reason
 from tests.support.errors import has_reason

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.authority import crl
-from broker.clock import wall_clock_s
-from broker.errors import NotFoundError, RevokedError, StorageError
-from broker.node import peer_auth
+from broker.common.clock import wall_clock_s
+from broker.common.errors import NotFoundError, RevokedError, StorageError
+from broker.server.authority.signing import crl
+from broker.server.engine.node import peer_auth
 from broker.wire.base import Reply
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
@@ -31,7 +31,7 @@ from tests.support.mesh.in_process_mesh import InProcessNode, install_fake_clock
 from tests.support.mesh.storage_failure_helpers import simulate_full_disk
 from tests.support.revocation.clients import PROXIES, encode_header, issue
 from tests.support.revocation.cluster import Cluster, shortened_limits
-from workers.gateway.check import logic
+from workers.gateway.check import admission
 
 DAY_S = 86_400
 
@@ -42,21 +42,21 @@ def cluster(home: Path) -> Iterator[Cluster]:
         yield Cluster.create(home / "mesh", clock, standby=False)
 
 
-def load(node: InProcessNode) -> logic.Checker:
+def load(node: InProcessNode) -> admission.Checker:
     """Load a node's data and report its CRL, as the gateway does."""
     state = node.ask(Service.GATEWAY, GetCheckState(), CheckState)
     trust = rollover_steps.fetch_served_trust_material(node)
     loaded = GetCheckState(state.version, trust.crl_number)
     assert node.ask(Service.GATEWAY, loaded, CheckState) == CheckState(state.version)
-    return logic.Checker(state.issuers, trust.crl, state.serials, state.holders)
+    return admission.Checker(state.issuers, trust.crl, state.serials, state.holders)
 
 
-def judge(checker: logic.Checker, leaf: bytes, path: str = "/check", later_s: int = 0) -> str:
+def judge(checker: admission.Checker, leaf: bytes, path: str = "/check", later_s: int = 0) -> str:
     """Return the holder's name, or the verdict in parentheses."""
-    site = logic.parse_path(path)
+    site = admission.parse_path(path)
     try:
         return checker.admit(site, [encode_header(site.proxy, leaf)], wall_clock_s() + later_s)
-    except logic.RefusedError as error:
+    except admission.RefusedError as error:
         return f"({error.verdict})"
 
 
@@ -84,7 +84,7 @@ def test_only_valid_client_certificates_of_the_mesh_pass(cluster: Cluster, home:
     assert judge(checker, member, later_s=31 * DAY_S) == "(expired)"
     assert judge(checker, phone.leaf, later_s=-DAY_S) == "(expired)"
     assert judge(checker, phone.leaf, later_s=900 * DAY_S) == "(no-crl)"
-    assert judge(logic.Checker([phone.issuing], b""), phone.leaf) == "(no-crl)"
+    assert judge(admission.Checker([phone.issuing], b""), phone.leaf) == "(no-crl)"
     test_certificates = request_crl_test_certificates(cluster)
     assert judge(checker, test_certificates.newest) == "(revoked)"
 
@@ -103,17 +103,17 @@ def test_list_of_holders_tells_a_member_from_a_guest(cluster: Cluster) -> None:
     "path", ["/", "/check/", "/check/caddy/", "/check/phone", "/check/nginx/a/"]
 )
 def test_mistyped_path_is_no_site(path: str) -> None:
-    assert logic.parse_path(path) is None
+    assert admission.parse_path(path) is None
 
 
 @pytest.mark.parametrize("proxy", PROXIES)
 def test_missing_repeated_or_altered_header_is_refused(proxy: str) -> None:
     der = base64.b64decode("++++////")
     value = encode_header(proxy, der, b"issuer")
-    assert logic.decode_header(proxy, [value]) == der
+    assert admission.decode_header(proxy, [value]) == der
     for values in ([], [value, value], [value.replace("+", " ").replace("%2B", " ")], ["é"]):
-        with pytest.raises(logic.RefusedError):
-            logic.decode_header(proxy, values)
+        with pytest.raises(admission.RefusedError):
+            admission.decode_header(proxy, values)
 
 
 def test_test_certificate_ignores_a_crl_that_only_extends_the_validity(cluster: Cluster) -> None:

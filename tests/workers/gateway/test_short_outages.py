@@ -7,8 +7,8 @@ from socket import create_server
 import aiohttp
 import pytest
 
-from broker.errors import UnavailableError
-from broker.settings.sections import OCSPSettings, Settings
+from broker.common.errors import UnavailableError
+from broker.common.settings.sections import OCSPSettings, Settings
 from broker.wire.ids import Service
 from broker.wire.ocsp import GetOCSPResponse, OCSPReply
 from tests.support.mesh.in_process_mesh import install_fake_clock

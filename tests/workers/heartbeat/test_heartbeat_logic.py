@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import HeartbeatAnswer, HeartbeatPlan
 from tests.support.workers.worker_loop_helpers import GOSSIP, PIN, endpoint
-from workers.heartbeat import logic
-from workers.heartbeat.logic import (
+from workers.heartbeat import heartbeat_rules
+from workers.heartbeat.heartbeat_rules import (
     INTERVAL_MS_MAX,
     INTERVAL_MS_MIN,
     TARGETS_MAX,
@@ -111,19 +111,21 @@ def test_next_heartbeat_uses_the_shortest_requested_interval_within_bounds(
     asked: list[int], expected: int
 ) -> None:
     assert (
-        logic.compute_next_delay_ms([make_heartbeat_reply(ms) for ms in asked], 10_000) == expected
+        heartbeat_rules.compute_next_delay_ms([make_heartbeat_reply(ms) for ms in asked], 10_000)
+        == expected
     )
 
 
 def test_next_heartbeat_ignores_the_interval_requested_by_another_ca() -> None:
     assert (
-        logic.compute_next_delay_ms([make_heartbeat_reply(60_000, valid=False)], 10_000) == 10_000
+        heartbeat_rules.compute_next_delay_ms([make_heartbeat_reply(60_000, valid=False)], 10_000)
+        == 10_000
     )
 
 
 def test_configured_heartbeat_interval_is_capped_at_the_maximum() -> None:
     """The interval must stay short because a laptop may be suspended in the middle of a wait."""
-    assert logic.compute_next_delay_ms([], 3_600_000) == INTERVAL_MS_MAX
+    assert heartbeat_rules.compute_next_delay_ms([], 3_600_000) == INTERVAL_MS_MAX
 
 
 def test_clock_skew_is_positive_when_this_node_is_ahead() -> None:

@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.display.duration import Duration
-from broker.errors import NotAMemberError, RevokedError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import HeartbeatSettings, Settings
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.duration import Duration
+from broker.common.errors import NotAMemberError, RevokedError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import HeartbeatSettings, Settings
 from broker.wire import copy_transfer
 from broker.wire.backup_copies import CopyOffer
 from broker.wire.base import Ack, Reply, Request

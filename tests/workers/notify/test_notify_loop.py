@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
-from broker.clock import boottime_ms
-from broker.errors import LeaseLostError, MeshError, StorageError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.loading import parse_settings
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import LeaseLostError, MeshError, StorageError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import parse_settings
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.reporters import LentTargets
@@ -41,8 +41,8 @@ from tests.support.workers.worker_loop_helpers import (
     get_logged_event_fields,
     open_worker_context,
 )
-from workers.notify.logic import IDLE
 from workers.notify.loop import NotifyLoop
+from workers.notify.message_formats import IDLE
 from workers.shared.loop import IterationResult
 
 TIMEOUT_DETAILS = ("timed out", "did not respond in time")

@@ -6,8 +6,8 @@ from email.policy import SMTP
 import msgspec
 import pytest
 
-from broker.errors import SettingsError
-from broker.runtime.paths import Paths
+from broker.common.errors import SettingsError
+from broker.common.runtime.paths import Paths
 from tests.support.workers.notify_helpers import (
     NOTICE,
     deliver,
@@ -17,7 +17,7 @@ from tests.support.workers.notify_helpers import (
 from tests.support.workers.small_ca import SmallCA, certificate_der_to_pem
 from tests.workers.notify.recording_smtp_server import RecordingSMTPServer, make_server_tls_context
 from workers.notify.credentials import NOT_TRUSTED
-from workers.notify.logic import NotificationSendError
+from workers.notify.message_formats import NotificationSendError
 
 ADDRESSES = {"smtp_from": "certmesh@example.org", "smtp_to": ["ops@example.org", "ann@example.org"]}
 LOGIN = {"smtp_user": "certmesh", "smtp_password_file": "mail.password"}

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import ApprovalSettings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import ApprovalSettings
 from broker.wire.notifications import Notification
 from tests.support.workers.fake_node import CannedResponse, FakeNode, RecordedRequest
 from tests.support.workers.notify_helpers import (
@@ -25,7 +25,7 @@ from tests.support.workers.worker_loop_helpers import write_membership_file
 from tests.workers.notify.recording_smtp_server import RecordingSMTPServer, make_server_tls_context
 from workers.approval.webhook import load_webhook_config
 from workers.notify.credentials import NOT_TRUSTED
-from workers.notify.logic import NotificationSendError
+from workers.notify.message_formats import NotificationSendError
 from workers.notify.responses import check_http_response
 from workers.notify.targets import build_senders
 from workers.shared.peers.abortable_sockets import OpenSockets

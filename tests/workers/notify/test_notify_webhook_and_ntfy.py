@@ -10,9 +10,9 @@ import msgspec
 import pytest
 import requests
 
-from broker.clock import wall_clock_s
-from broker.errors import SettingsError
-from broker.runtime.paths import Paths
+from broker.common.clock import wall_clock_s
+from broker.common.errors import SettingsError
+from broker.common.runtime.paths import Paths
 from tests.support.ports import reserve_ports
 from tests.support.workers.fake_node import CannedResponse, FakeNode, RecordedRequest
 from tests.support.workers.notify_helpers import (
@@ -24,7 +24,7 @@ from tests.support.workers.notify_helpers import (
 )
 from tests.support.workers.small_ca import SmallCA, certificate_der_to_pem
 from workers.notify.credentials import NOT_TRUSTED
-from workers.notify.logic import NotificationSendError
+from workers.notify.message_formats import NotificationSendError
 from workers.notify.webhook import describe_request_error
 from workers.shared.peers import external_post
 from workers.shared.peers.abortable_sockets import OpenSockets

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from broker.display.hints import Shell
+from broker.common.display.hints import Shell
 from tests.support.workers.notify_helpers import NOTICE, make_notify_settings
 from workers.notify import commands, targets
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from broker.client import BrokerClient
 from broker.client.remote import RemoteEndpoint
-from broker.errors import (
+from broker.common.errors import (
     ForbiddenError,
     KeyRejectedError,
     MeshError,
@@ -21,10 +21,10 @@ from broker.errors import (
     PeerUnreachableError,
     RevokedError,
 )
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.runtime.zmq_curve_keys import generate_key_pair, load_worker_key_pair
-from broker.settings.loading import parse_settings
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.runtime.zmq_curve_keys import generate_key_pair, load_worker_key_pair
+from broker.common.settings.loading import parse_settings
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.ids import Service
@@ -59,8 +59,13 @@ from tests.support.workers.worker_loop_helpers import (
     write_membership_file,
 )
 from workers.remote_renewal.curve_key import replace_rejected_curve_key
-from workers.remote_renewal.logic import LOCAL_PRIMARY, NO_MESH, NO_PRIMARY, PRIMARY_INACTIVE
 from workers.remote_renewal.loop import RemoteRenewalLoop
+from workers.remote_renewal.primary_choice import (
+    LOCAL_PRIMARY,
+    NO_MESH,
+    NO_PRIMARY,
+    PRIMARY_INACTIVE,
+)
 from workers.shared.loop import IterationResult, WorkerContext
 
 WORKER_ENDPOINT = RemoteWorkerConnectionInfo(

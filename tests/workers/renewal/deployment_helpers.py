@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from typing_extensions import override
 
-from broker.clock import boottime_ms
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.work import InstallResult
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer

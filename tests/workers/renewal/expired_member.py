@@ -9,9 +9,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from broker.runtime.paths import Paths
-from broker.settings.loading import load_settings
-from broker.units import UnixSeconds
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import load_settings
+from broker.common.units import UnixSeconds
 from broker.wire import renewal_proofs
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain

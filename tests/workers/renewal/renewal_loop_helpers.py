@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 from cryptography import x509
 
-from broker.runtime.paths import Paths
-from broker.settings.loading import load_settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import load_settings
 from broker.wire.base import Ack
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.node import Membership, NodeEndpoint

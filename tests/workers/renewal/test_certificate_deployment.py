@@ -9,15 +9,15 @@ import msgspec
 import pytest
 from cryptography import x509
 
-from broker.errors import CSRRejectedError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import CSRRejectedError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.work import InstallResult
 from tests.support.workers.small_ca import DAY, DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
-from workers.renewal.logic import EXITED, STILL_SERVES
+from workers.renewal.outcomes import EXITED, STILL_SERVES
 from workers.renewal.probe import ServedCertificate, TLSPortProber
 from workers.shared.certificates.store import CertificateStore
 

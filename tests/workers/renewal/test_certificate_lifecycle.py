@@ -10,15 +10,15 @@ import msgspec
 import pytest
 from cryptography import x509
 
-from broker.certfiles.ssh import parse_certificate
 from broker.cli.node.certificates import read_leaf_summary
-from broker.clock import wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig
-from broker.errors import PeerUnreachableError
-from broker.host import openssh, sshd
-from broker.host.service_files import SERVICES_DIR
-from broker.runtime.metrics import MetricsRecorder
-from broker.units import DAY_S
+from broker.common.certfiles.ssh import parse_certificate
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.errors import PeerUnreachableError
+from broker.common.host import openssh, sshd
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.units import DAY_S
 from broker.wire.guests import AuthorizeServiceCertificate, GuestView, IssueServiceCertificate
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy

@@ -7,10 +7,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from tests.support.workers.small_ca import DAY, SmallCA, now
 from tests.workers.renewal.deployment_helpers import (
     deploy_new_certificate,

@@ -13,10 +13,10 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from broker.clock import wall_clock_s
-from broker.errors import NotFoundError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import NotFoundError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from tests.support.polling import PATIENCE_S, eventually
 from tests.support.workers.small_ca import (
     DAY,

@@ -6,8 +6,8 @@ from ipaddress import ip_address
 import pytest
 
 from broker.cli.node.certificates import read_last_deployment_result, read_leaf_summary
-from broker.host import listeners
-from broker.settings.probe_target import list_server_names
+from broker.common.host import listeners
+from broker.common.settings.probe_target import list_server_names
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import (
     DAY_S,
@@ -16,7 +16,7 @@ from tests.support.workers.service_cert_harness import (
     read_events,
 )
 from workers.renewal import client_paths, probe
-from workers.renewal.logic import ServedCertificate
+from workers.renewal.outcomes import ServedCertificate
 
 LOCAL, LAN = "tcp://127.0.0.1:443", "tcp://192.0.2.7:443"
 ADDED = "tcp://127.0.0.1:9443"

@@ -4,9 +4,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.deploy import container_lookup, containers, programs, units
-from broker.deploy.containers import Config, Container, HostConfig, Mount, State
-from broker.deploy.messages import DeployRequest, Destination
+from broker.common.deploy import container_lookup, containers, programs, units
+from broker.common.deploy.containers import Config, Container, HostConfig, Mount, State
+from broker.common.deploy.messages import DeployRequest, Destination
 
 PODMAN = "/usr/bin/podman"
 

@@ -4,14 +4,14 @@ import os
 
 import pytest
 
-from broker.deploy import containers, programs, units
-from broker.deploy.containers import Config, Container, Mount, State
-from broker.health import deployments
+from broker.common.deploy import containers, programs, units
+from broker.common.deploy.containers import Config, Container, Mount, State
+from broker.server.monitoring.health import deployments
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 from workers.renewal.deployment.observer import Observer
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS
-from workers.renewal.logic import ProbeResult
+from workers.renewal.outcomes import ProbeResult
 from workers.renewal.services import container_watch
 
 DOCKER, TARGET = "/usr/bin/docker", "tcp://127.0.0.1:1"

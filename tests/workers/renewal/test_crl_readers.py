@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from broker.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceCertificateConfig
 from workers.renewal.services import crl_readers
 from workers.renewal.services.trust_changes import TrustSummary, needs_reload
 

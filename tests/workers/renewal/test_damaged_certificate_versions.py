@@ -12,9 +12,9 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from tests.support.workers.small_ca import DAY, SmallCA, now
 from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 from tests.workers.renewal.deployment_helpers import (

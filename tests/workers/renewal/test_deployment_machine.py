@@ -9,7 +9,7 @@ import pytest
 
 from workers.renewal.deployment import driver, machine
 from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
-from workers.renewal.logic import FailedStep, ProbeResult
+from workers.renewal.outcomes import FailedStep, ProbeResult
 
 OLD, NEW, EXPIRY = "0a", "0b", 10 * 86_400
 SEEDS = range(300)

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from broker.cli.node import hook_runs
-from broker.runtime import locks
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.runtime import locks
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.console_api import HookRun
 from tests.support.polling import eventually
 from tests.support.workers.hook_helpers import (
@@ -37,7 +37,7 @@ from workers.renewal.hook import (
 from workers.renewal.hook_attempts import HookAttemptStore
 from workers.renewal.hook_log import HookRunLog
 from workers.renewal.hookset import HookSet
-from workers.renewal.logic import OUTPUT_BYTES_KEPT, RUNS_KEPT
+from workers.renewal.outcomes import OUTPUT_BYTES_KEPT, RUNS_KEPT
 
 RUN_HOOK_PROGRAM = """
 import sys
@@ -309,7 +309,7 @@ def test_known_hooks_still_run_after_the_settings_file_becomes_invalid(
     paths: Paths, settings: Settings
 ) -> None:
     append_hooks_to_settings_file(paths, {"name": "web", "command": ["/bin/true"]})
-    from broker.settings.loading import load_settings  # noqa: PLC0415 (after the file is written)
+    from broker.common.settings.loading import load_settings  # noqa: PLC0415 (after the file is written)
 
     hooks = HookSet(paths, load_settings(paths.settings), BlockingHookWaiter())
     paths.settings.write_text("[[hook]\n")

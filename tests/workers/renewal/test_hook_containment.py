@@ -20,7 +20,7 @@ from workers.renewal.hook import (
     build_hook_process_environment,
     run_hook_process,
 )
-from workers.renewal.logic import OUTPUT_BYTES_KEPT
+from workers.renewal.outcomes import OUTPUT_BYTES_KEPT
 from workers.renewal.subreaper import Subreaper
 
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")

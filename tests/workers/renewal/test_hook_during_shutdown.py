@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from broker.cli.node import hook_runs
-from broker.clock import boottime_ms
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from tests.support.polling import FOREVER_MS, eventually
 from tests.support.workers.hook_helpers import is_process_running, write_executable_shell_script
 from tests.support.workers.small_ca import SmallCA

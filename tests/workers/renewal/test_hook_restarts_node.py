@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from tests.support.workers.small_ca import SmallCA
 from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 from tests.workers.renewal.deployment_helpers import (

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import HookSettings, NodeSettings, Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import HookSettings, NodeSettings, Settings
 from broker.wire.console_api import HookTestResult
 from tests.support.workers.hook_helpers import (
     append_hooks_to_settings_file,

@@ -6,9 +6,9 @@ from typing import cast
 import msgspec
 import pytest
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.node import NodeView
 from broker.wire.work import LeaseWork, LeaseWorkReply

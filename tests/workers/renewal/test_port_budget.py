@@ -2,7 +2,7 @@
 
 from unittest.mock import Mock
 
-from broker.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceCertificateConfig
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import SmallCA
 from tests.workers.renewal import deployment_helpers as helpers

@@ -21,7 +21,7 @@ from tests.support.workers.small_ca import (
     now,
 )
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.logic import STILL_SERVES, DeploymentOutcome, decide_deployment_outcome
+from workers.renewal.outcomes import STILL_SERVES, DeploymentOutcome, decide_deployment_outcome
 from workers.renewal.probe import TLSPortProber
 
 APP = f"app.{DOMAIN}"

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from broker.clock import boottime_ms
-from broker.errors import (
+from broker.common.clock import boottime_ms
+from broker.common.errors import (
     DeadlineError,
     LeaseLostError,
     NotAMemberError,

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms
-from broker.errors import StorageError
+from broker.common.clock import boottime_ms
+from broker.common.errors import StorageError
 from broker.wire.ids import Service
 from broker.wire.renewal import ReportOwnCertificate
 from broker.wire.work import LeaseWork

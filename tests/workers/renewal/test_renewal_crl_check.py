@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from broker.settings.probe_target import TLSProbeTarget
+from broker.common.settings.probe_target import TLSProbeTarget
 from broker.wire.console_api import CRLState
 from tests.support.ports import reserve_ports
 from tests.support.workers.fake_sites import CLIENTS, VERDICT
 from tests.support.workers.small_ca import SmallCA
 from workers.renewal.services.crl_check import judge_port
-from workers.renewal.services.site_logic import REFUSED, SILENT, UNREACHABLE, Response, classify
 from workers.renewal.services.site_probe import fetch_response
+from workers.renewal.services.site_verdict import REFUSED, SILENT, UNREACHABLE, Response, classify
 
 OK, BAD = "HTTP/1.1 200", "HTTP/1.1 400"
 

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
 )
 
-from broker.errors import (
+from broker.common.errors import (
     CertificateExpiredError,
     CSRRejectedError,
     NotPrimaryError,
@@ -22,7 +22,7 @@ from broker.errors import (
     RenewalNotDueError,
     RevokedError,
 )
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire import renewal_proofs
 from broker.wire.base import Ack
 from broker.wire.mesh_api import RenewExpiredBody

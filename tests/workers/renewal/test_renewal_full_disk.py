@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from broker.errors import StorageError
-from broker.runtime.paths import Paths
-from broker.settings.loading import load_settings
+from broker.common.errors import StorageError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import load_settings
 from broker.wire.ids import Service
 from tests.support.workers.hook_helpers import add_shell_hook
 from tests.support.workers.small_ca import SmallCA

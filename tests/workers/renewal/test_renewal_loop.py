@@ -15,9 +15,9 @@ import msgspec
 import pytest
 from cryptography import x509
 
-from broker.certfiles.x509_fields import format_serial
-from broker.deploy.service import ServiceCertificateConfig, read_status
-from broker.errors import (
+from broker.common.certfiles.x509_fields import format_serial
+from broker.common.deploy.service import ServiceCertificateConfig, read_status
+from broker.common.errors import (
     BusyError,
     DeadlineError,
     LeaseLostError,
@@ -27,10 +27,10 @@ from broker.errors import (
     RevokedError,
     ThrottledError,
 )
-from broker.host.service_files import SERVICES_DIR
-from broker.runtime.paths import Paths
-from broker.settings.sections import RenewalSettings, Settings
-from broker.units import UnixSeconds
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import RenewalSettings, Settings
+from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Request
 from broker.wire.events import CALockStateChanged, RoleChanged, WorkAvailable
 from broker.wire.ids import Service
@@ -76,8 +76,8 @@ from tests.workers.renewal.renewal_loop_helpers import (
 )
 from workers.renewal.certificate_monitor_lock import CertificateMonitorLock
 from workers.renewal.job import LocalRenewalRunner, build_local_renewal_runner
-from workers.renewal.logic import clamp_poll_interval_ms
 from workers.renewal.loop import JobFactory, RenewalLoop
+from workers.renewal.outcomes import clamp_poll_interval_ms
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore

@@ -3,8 +3,8 @@
 import msgspec
 import pytest
 
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.mesh_api import ReportInstalledCertificateBody
 from broker.wire.renewal import RenewWithLease, ReportOwnCertificate
@@ -29,7 +29,7 @@ from tests.workers.renewal.renewal_loop_helpers import (
 )
 from workers.renewal import job
 from workers.renewal.deployment.observer import Observer
-from workers.renewal.logic import EXITED, ProbeResult
+from workers.renewal.outcomes import EXITED, ProbeResult
 from workers.shared.certificates.store import CertificateStore
 
 RENEW_OWN_JOB = RenewOwnCertificate("nas", (f"nas.{DOMAIN}",), via_broker=True, primary=None)

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.renewal import RenewalAnswer
 from broker.wire.work import InstallResult, WorkFailed
 from tests.support.workers.fake_node import FakeNode

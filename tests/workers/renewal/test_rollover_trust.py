@@ -8,9 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import CSRRejectedError, NoMeshError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import CSRRejectedError, NoMeshError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, Membership, NodeEndpoint

@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from broker.cli.node.certificates import read_leaf_summary
-from broker.deploy.service import ServiceCertificateConfig, read_status
-from broker.host import service_files
-from broker.pki.authority import der_to_pem
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.deploy.service import ServiceCertificateConfig, read_status
+from broker.common.host import service_files
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock
@@ -390,5 +390,7 @@ def test_unreachable_device_keeps_the_new_certificate_and_is_checked_later(
 @pytest.mark.parametrize(("address", "is_own"), [("127.0.1.1", True), ("192.0.2.9", False)])
 def test_service_that_is_probed_by_its_hosts_name_is_no_device(monkeypatch, address, is_own):
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: [(0, 0, 0, "", (address, 0))])
-    monkeypatch.setattr("broker.host.addresses._get_route_source_address", lambda _: "192.0.2.1")
+    monkeypatch.setattr(
+        "broker.common.host.addresses._get_route_source_address", lambda _: "192.0.2.1"
+    )
     assert service_setup._is_on_this_host("tcp://wiki.lan:443") == is_own

@@ -6,18 +6,18 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from broker.cli.commands.certificates.services import container as service_container
+from broker.cli.commands.cert.services import container as service_container
 from broker.cli.doctor.runner import CHECKS
-from broker.clock import wall_clock_s
-from broker.deploy import commands, containers, steps, units
-from broker.deploy.containers import Container, Mount, State
-from broker.deploy.messages import DeployRequest, Destination
-from broker.errors import ConflictError
-from broker.settings.sections import HookSettings
+from broker.common.clock import wall_clock_s
+from broker.common.deploy import commands, containers, steps, units
+from broker.common.deploy.containers import Container, Mount, State
+from broker.common.deploy.messages import DeployRequest, Destination
+from broker.common.errors import ConflictError
+from broker.common.settings.sections import HookSettings
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 from workers.renewal.deployment.observer import Observer
-from workers.renewal.logic import ProbeResult
+from workers.renewal.outcomes import ProbeResult
 
 
 class FakeEngine:

@@ -5,10 +5,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker.deploy.service import ServiceCertificateConfig
-from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
-from broker.runtime.metrics import MetricsRecorder
-from broker.settings.sections import Settings
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.settings.sections import Settings
 from workers.renewal.services.hooks import ServiceHooks, SharedReloads
 
 OTHER_UID = 65_534

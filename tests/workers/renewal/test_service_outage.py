@@ -5,13 +5,13 @@ import threading
 import pytest
 from cryptography import x509
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 from workers.renewal import probe
 from workers.renewal.deployment.probe_policy import BOOT_MS, CHECK_INTERVAL_MS
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.logic import ServedCertificate
+from workers.renewal.outcomes import ServedCertificate
 from workers.renewal.services import manager
 
 PORTS = {f"tcp://127.0.0.1:{8440 + n}": f"s{n}" for n in range(10)}

@@ -5,14 +5,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker.cli.commands.node import rejoin
+from broker.cli.commands.join import rejoin
 from broker.cli.doctor.runner import CHECKS
 from broker.cli.service import unit_warnings
-from broker.clock import boottime_ms
-from broker.deploy import units
-from broker.deploy.messages import DeployRequest, Destination
-from broker.deploy.service import ServiceCertificateConfig
-from broker.deploy.sites import read_sites
+from broker.common.clock import boottime_ms
+from broker.common.deploy import units
+from broker.common.deploy.messages import DeployRequest, Destination
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.sites import read_sites
 from broker.wire.problems import ProblemCode
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import eventually

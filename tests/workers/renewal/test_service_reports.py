@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from broker.deploy.messages import DeployResult
-from broker.deploy.service import STATUS_FILE, read_status
-from broker.errors import ApprovalDeniedError, ApprovalPendingError
+from broker.common.deploy.messages import DeployResult
+from broker.common.deploy.service import STATUS_FILE, read_status
+from broker.common.errors import ApprovalDeniedError, ApprovalPendingError
 from broker.wire.deployments import judge_report
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.tls_devices import TLSDevice

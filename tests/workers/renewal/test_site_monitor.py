@@ -5,7 +5,7 @@ from ipaddress import ip_address
 import pytest
 from msgspec.structs import replace
 
-from broker.host import listeners
+from broker.common.host import listeners
 from workers.renewal.services import site_monitor
 
 SITE = "tcp://photos.home.arpa:443"

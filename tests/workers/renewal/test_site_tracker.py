@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.commands.certificates.services import site_rows
-from broker.clock import wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
-from broker.host.service_files import SERVICES_DIR
-from broker.settings.probe_target import list_client_paths
+from broker.cli.commands.cert.services import site_rows
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.settings.probe_target import list_client_paths
 from broker.wire.deployments import DeploymentReport
 from broker.wire.revocation_checks import ReportSites
 from tests.support.mesh.in_process_mesh import install_fake_clock

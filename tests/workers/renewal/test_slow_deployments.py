@@ -9,12 +9,12 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from broker.cli.commands.certificates.services import certs
+from broker.cli.commands.cert.services import certs
 from broker.cli.node.certificates import read_leaf_summary
-from broker.deploy.messages import DeployResult
-from broker.deploy.service import read_status
-from broker.host import listeners
-from broker.runtime.log_events import EventName
+from broker.common.deploy.messages import DeployResult
+from broker.common.deploy.service import read_status
+from broker.common.host import listeners
+from broker.common.runtime.log_events import EventName
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import eventually
 from tests.support.workers.fake_sites import FakeSites
@@ -22,7 +22,7 @@ from tests.support.workers.service_cert_harness import DAY_S, ServiceCertHarness
 from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 from workers.renewal import probe
 from workers.renewal.deployment import state_file
-from workers.renewal.logic import ServedCertificate
+from workers.renewal.outcomes import ServedCertificate
 from workers.renewal.services.reloader import Reloader
 
 OPTIONS = {

@@ -4,9 +4,9 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from broker.clock import wall_clock_s
-from broker.host import openssh
-from broker.units import DAY_S
+from broker.common.clock import wall_clock_s
+from broker.common.host import openssh
+from broker.common.units import DAY_S
 from workers.renewal import ssh_host
 from workers.renewal.deployment import ssh_target
 from workers.renewal.ssh_host import SSHHostMaintainer

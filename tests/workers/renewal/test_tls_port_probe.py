@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from broker.certfiles.chain_check import NAME_LENGTH_MAX
+from broker.common.certfiles.chain_check import NAME_LENGTH_MAX
 from tests.support.polling import PATIENCE_S
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.renewal.hook import BlockingHookWaiter
-from workers.renewal.logic import decide_deployment_outcome
+from workers.renewal.outcomes import decide_deployment_outcome
 from workers.renewal.probe import (
     ServedCertificate,
     TLSPortProber,

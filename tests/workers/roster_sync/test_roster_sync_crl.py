@@ -8,11 +8,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import BundleRejectedError, RevokedError
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import BundleRejectedError, RevokedError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.base import Reply, Request
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,

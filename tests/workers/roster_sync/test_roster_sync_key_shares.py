@@ -9,10 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import MalformedMessageError, NotAMemberError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.units import UnixSeconds
+from broker.common.errors import MalformedMessageError, NotAMemberError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.units import UnixSeconds
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.ids import Service
 from broker.wire.key_slots import (

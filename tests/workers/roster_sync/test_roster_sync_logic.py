@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import (
+from broker.common.errors import (
     BundleRejectedError,
     ClaimRejectedError,
     ForkedError,
@@ -17,7 +17,7 @@ from broker.wire.node import NodeEndpoint, NodeView
 from broker.wire.replication import JournalPageApplied
 from broker.wire.roster import SignedTrustBundle
 from tests.support.workers.worker_loop_helpers import endpoint, make_enrolled_node_view
-from workers.roster_sync.logic import (
+from workers.roster_sync.polling import (
     BUNDLE_BYTES_MAX,
     LONG_POLL_MS,
     PAGE_BYTES_MAX,

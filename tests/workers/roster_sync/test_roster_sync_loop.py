@@ -7,14 +7,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import (
-    BundleRejectedError,
-    CALockedError,
-    UnavailableError,
-)
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import BundleRejectedError, CALockedError, UnavailableError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Reply, Request
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, NodeEndpoint

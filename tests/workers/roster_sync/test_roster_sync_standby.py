@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.errors import (
+from broker.common.errors import (
     CALockedError,
     ClaimRejectedError,
     ForbiddenError,
@@ -17,9 +17,9 @@ from broker.errors import (
     KeyRejectedError,
     StorageError,
 )
-from broker.runtime.log_events import EventName
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.events import RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
@@ -54,7 +54,8 @@ from tests.support.workers.worker_loop_helpers import (
     start_worker_process,
 )
 from workers.roster_sync.bundle import NO_SOURCE
-from workers.roster_sync.logic import (
+from workers.roster_sync.loop import RosterSyncLoop
+from workers.roster_sync.polling import (
     FETCH_FAILED,
     INVALID_RESPONSE,
     LONG_POLL_MS,
@@ -62,7 +63,6 @@ from workers.roster_sync.logic import (
     POLL_INTERVAL_MS_MIN,
     SHORT_POLL_MS,
 )
-from workers.roster_sync.loop import RosterSyncLoop
 from workers.shared.loop import WorkerContext
 
 EVENTS = ("POST", "/v1/replica/events")

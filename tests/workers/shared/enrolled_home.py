@@ -2,7 +2,7 @@
 
 import msgspec
 
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.node import Membership, NodeEndpoint
 from tests.support.workers.small_ca import DOMAIN, SmallCA
 from workers.shared.certificates.store import CertificateStore

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from broker.certfiles.x509_fields import compute_sha256_fingerprint
-from broker.cli.commands.node.leave_cleanup import PRIVATE_KEY_FILES
-from broker.errors import (
+from broker.cli.commands.leave.cleanup import PRIVATE_KEY_FILES
+from broker.common.certfiles.x509_fields import compute_sha256_fingerprint
+from broker.common.errors import (
     CSRRejectedError,
     MalformedMessageError,
     NameNotAllowedError,
     NotFoundError,
 )
-from broker.pki.cross_sign import cross_sign_root
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
+from broker.server.rules.pki.cross_sign import cross_sign_root
 from tests.support.pki.factories import create_test_ca
 from tests.support.workers.small_ca import (
     DAY,

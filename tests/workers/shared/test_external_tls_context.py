@@ -16,10 +16,10 @@ import pytest
 import requests
 from cryptography import x509
 
-from broker.certfiles.pem import WEB_PAGE
-from broker.pki.authority import der_to_pem
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.sections import NO_PROXY, OutboundSettings, Settings
+from broker.common.certfiles.pem import WEB_PAGE
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.sections import NO_PROXY, OutboundSettings, Settings
+from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.revocation_checks import HOLDERS_FILE, RevokedHolders
 from tests.support.pki.factories import authority
 from tests.support.workers.fake_node import CannedResponse, FakeNode

@@ -11,8 +11,8 @@ import pytest
 from aiohttp import web
 from msgspec.structs import replace
 
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.ids import Service
 from tests.support.polling import FOREVER_S, assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker

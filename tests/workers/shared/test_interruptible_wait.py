@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.clock import boottime_ms
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.events import BundleChanged, RoleChanged, RosterSyncRequested
 from broker.wire.ids import Service
 from tests.support.polling import FOREVER_MS, eventually

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from broker.errors import ErrorCode, MeshError, OversizedMessageError
-from broker.runtime.paths import Paths
+from broker.common.errors import ErrorCode, MeshError, OversizedMessageError
+from broker.common.runtime.paths import Paths
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.renewal import CertificateInstallReply
 from broker.wire.roster import WhoAmIAnswer

@@ -19,8 +19,8 @@ from typing import Self
 import pytest
 import requests
 
-from broker.errors import MalformedMessageError, MeshError
-from broker.runtime.paths import Paths
+from broker.common.errors import MalformedMessageError, MeshError
+from broker.common.runtime.paths import Paths
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import WhoAmIAnswer
 from tests.support.polling import FOREVER_S, PATIENCE_S, eventually

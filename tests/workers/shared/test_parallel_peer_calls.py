@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 import msgspec
 import pytest
 
-from broker.errors import NoMeshError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.errors import NoMeshError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Body
 from broker.wire.ids import Service
 from broker.wire.node import Membership, NodeEndpoint

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from broker.errors import PeerUnreachableError
-from broker.runtime.paths import Paths
+from broker.common.errors import PeerUnreachableError
+from broker.common.runtime.paths import Paths
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.mesh_api import RekeyCSRRequestBody
 from broker.wire.renewal import RekeyCSRReply

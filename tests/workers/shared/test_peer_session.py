@@ -12,7 +12,7 @@ import pytest
 import requests
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from broker.errors import (
+from broker.common.errors import (
     CALockedError,
     MalformedMessageError,
     NoMeshError,
@@ -23,7 +23,7 @@ from broker.errors import (
     PinMismatchError,
     ThrottledError,
 )
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Ack
 from broker.wire.mesh_api import ReportInstalledCertificateBody
 from broker.wire.node import NodeEndpoint

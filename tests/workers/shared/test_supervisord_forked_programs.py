@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from supervisor.options import ServerOptions
 
-from broker.runtime.heap_sharing import HeapSharing
+from broker.common.runtime.heap_sharing import HeapSharing
 from workers.shared.supervisord import heap
 from workers.shared.supervisord.child import parse_python_dash_m_module_name
 from workers.shared.supervisord.preload import PROGRAMS, PreloadedPrograms
@@ -34,7 +34,7 @@ print(len(os.listdir("/proc/self/task")), zmq.Context._instance, warm.is_current
 """
 STOP_PROGRAM = """
 import os, select, signal
-from broker.runtime.heap_sharing import HeapSharing
+from broker.common.runtime.heap_sharing import HeapSharing
 from workers.shared.supervisord.preload import PreloadedPrograms
 from workers.shared.supervisord.server_options import PreloadingServerOptions
 options = PreloadingServerOptions(PreloadedPrograms.load("none"), HeapSharing.DISABLED)

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from broker.cli.node.supervisor import Supervisor
-from broker.runtime.paths import resolve_node_paths
-from broker.settings.sections import Settings
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.sections import Settings
 from tests.support.polling import eventually
 
 CONFIGURATION = """

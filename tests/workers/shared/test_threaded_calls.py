@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from broker.errors import PeerUnreachableError
+from broker.common.errors import PeerUnreachableError
 from tests.support.polling import PATIENCE_S, eventually
 from workers.shared.peers import threaded_calls
 from workers.shared.peers.threaded_calls import ThreadedCalls, WorkerShuttingDownError

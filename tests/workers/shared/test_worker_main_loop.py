@@ -10,11 +10,11 @@ import pytest
 import zmq
 
 from broker.client.protocol import align_deadline_ms
-from broker.clock import boottime_ms
-from broker.errors import BusyError, CALockedError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.errors import BusyError, CALockedError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack
 from broker.wire.codec import encode
 from broker.wire.events import RosterChanged, WorkAvailable

@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from broker.runtime.exit_codes import Exit
-from broker.runtime.paths import Paths
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import Paths
 from broker.wire.liveness import Goodbye, RegisterWorker, WorkerHeartbeat
 from broker.wire.watchdog import ReportProcesses
 from tests.support.polling import PATIENCE_S, accepts_connections, eventually

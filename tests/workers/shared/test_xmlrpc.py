@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from broker.runtime.paths import Paths
-from broker.runtime.xmlrpc import XMLRPCFaultError, call_xmlrpc_method
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.xmlrpc import XMLRPCFaultError, call_xmlrpc_method
 from tests.support.polling import PATIENCE_S
 
 TABLE = [

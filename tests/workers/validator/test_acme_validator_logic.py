@@ -2,7 +2,7 @@
 
 import pytest
 
-from workers.validator.logic import (
+from workers.validator.address_rules import (
     OUTSIDE_NETWORKS,
     REDIRECTS_MAX,
     ChallengeError,

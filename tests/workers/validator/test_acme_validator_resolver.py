@@ -10,9 +10,9 @@ import dns.resolver
 import dns.rrset
 import pytest
 
-from broker.settings.sections import Discovery
+from broker.common.settings.sections import Discovery
 from tests.support.polling import PATIENCE_S
-from workers.validator.logic import ChallengeError
+from workers.validator.address_rules import ChallengeError
 from workers.validator.resolver import NameResolver
 
 NAME = "shop.apps.home.arpa"

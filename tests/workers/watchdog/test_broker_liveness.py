@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from broker.units import Millis
+from broker.common.units import Millis
 from workers.watchdog import broker_liveness
 from workers.watchdog.broker_liveness import BLOCKED_MS, BUSY_MS, BrokerLiveness
 from workers.watchdog.cpu_activity import Activity

@@ -9,16 +9,16 @@ from unittest import mock
 import pytest
 import zmq
 
-from broker.clock import boottime_ms
-from broker.runtime.paths import Paths
+from broker.common.clock import boottime_ms
+from broker.common.runtime.paths import Paths
 from broker.wire.messages import ReplyEnvelope
 from broker.wire.watchdog import OverdueProcess, OverdueProcessesView
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.polling import assert_stays_true, eventually
 from workers.watchdog import supervisord_wakeup
 from workers.watchdog.exit_watcher import ProcessExitWatcher
-from workers.watchdog.logic import ProcessInfo, has_pending_process_state_change
 from workers.watchdog.loop import BUSY_MS, Watchdog
+from workers.watchdog.restart_rules import ProcessInfo, has_pending_process_state_change
 from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
 
 

@@ -4,10 +4,10 @@ from itertools import pairwise
 
 import pytest
 
-from broker.units import Millis
+from broker.common.units import Millis
 from broker.wire.failover import StepDown
 from broker.wire.watchdog import KEY_HOLDER_GROUPS, OverdueProcess, PendingProcessRestart
-from workers.watchdog.logic import (
+from workers.watchdog.restart_rules import (
     CONFIRM_MS,
     REPAIR_MS_MAX,
     STABLE_MS,

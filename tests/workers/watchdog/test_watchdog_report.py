@@ -5,16 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from broker.processes.logic.liveness import STARTUP_TIMEOUT_MS, find_workers_late_to_register
-from broker.runtime.exit_history import ProcessExit
-from broker.runtime.restart_backoff import (
+from broker.common.runtime.exit_history import ProcessExit
+from broker.common.runtime.restart_backoff import (
     STABLE_AFTER_MS,
     WAIT_MS_MAX,
     ProcessStartRecord,
     compute_next_start_backoff,
 )
-from broker.units import Millis, UnixSeconds
-from workers.watchdog.logic import FatalRestartSchedule, ProcessInfo, ProcessInstance
+from broker.common.units import Millis, UnixSeconds
+from broker.server.engine.processes.logic.liveness import (
+    STARTUP_TIMEOUT_MS,
+    find_workers_late_to_register,
+)
 from workers.watchdog.report import (
     UNKNOWN_EXIT,
     ExitRecord,
@@ -23,6 +25,7 @@ from workers.watchdog.report import (
     update_process_exit_records,
 )
 from workers.watchdog.restart_counts import RestartCountStore
+from workers.watchdog.restart_rules import FatalRestartSchedule, ProcessInfo, ProcessInstance
 
 NOW = UnixSeconds(1_700_000_000)
 NOW_MS = Millis(500_000)

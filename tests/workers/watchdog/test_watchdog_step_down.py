@@ -7,16 +7,16 @@ from collections.abc import Iterator
 import pytest
 
 from broker.client import BrokerClient, Subscription
-from broker.errors import ConflictError, NotPrimaryError
-from broker.runtime.paths import Paths
+from broker.common.errors import ConflictError, NotPrimaryError
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Reply
 from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from tests.support.polling import FOREVER_MS, PATIENCE_S, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.worker_loop_helpers import FakeStopSignal
-from workers.watchdog.logic import SHUTDOWN_EVENT
 from workers.watchdog.loop import WAKE_EVENTS, Watchdog, _run_until_stopped
+from workers.watchdog.restart_rules import SHUTDOWN_EVENT
 from workers.watchdog.supervisor_client import SupervisorClient
 from workers.watchdog.supervisord_event_listener import DONE, READY, EventListener
 from workers.watchdog.supervisord_wakeup import SupervisorWakeupThread
@@ -130,7 +130,7 @@ def test_rejected_step_down_is_not_retried_and_the_watchdog_continues(
 def test_silent_broker_does_not_block_supervisord_events(
     watchdog_harness: WatchdogHarness, stub_broker: StubBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("workers.watchdog.logic.STEP_DOWN_TIMEOUT_MS", FOREVER_MS)
+    monkeypatch.setattr("workers.watchdog.restart_rules.STEP_DOWN_TIMEOUT_MS", FOREVER_MS)
     stub_broker.silent = True
 
     watchdog_harness.send_supervisord_event(STOPPING)
@@ -143,7 +143,7 @@ def test_silent_broker_does_not_block_supervisord_events(
 def test_step_down_is_sent_if_the_broker_returns_before_the_timeout(
     watchdog_harness: WatchdogHarness, stub_broker: StubBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("workers.watchdog.logic.STEP_DOWN_TIMEOUT_MS", 30_000)
+    monkeypatch.setattr("workers.watchdog.restart_rules.STEP_DOWN_TIMEOUT_MS", 30_000)
     stub_broker.stop()
     eventually(lambda: not watchdog_harness.watchdog._client.registered)
     watchdog_harness.send_supervisord_event(STOPPING)

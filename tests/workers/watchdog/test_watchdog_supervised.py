@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from broker.clock import boottime_ms
-from broker.errors import NotPrimaryError
-from broker.runtime.paths import Paths
+from broker.common.clock import boottime_ms
+from broker.common.errors import NotPrimaryError
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Reply
 from broker.wire.failover import StepDown
 from broker.wire.liveness import RegisterWorker, WorkerHeartbeat
@@ -31,7 +31,7 @@ from broker.wire.watchdog import (
 from tests.support.polling import PATIENCE_S, assert_stays_true, eventually
 from tests.support.stub_broker import StubBroker
 from tests.support.workers.hook_helpers import is_process_running
-from workers.watchdog.logic import ProcessInfo
+from workers.watchdog.restart_rules import ProcessInfo
 from workers.watchdog.supervisor_client import SupervisorClient, SupervisorStoppingError
 
 ROOT = Path(__file__).parents[3]

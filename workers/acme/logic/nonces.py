@@ -3,7 +3,7 @@
 from collections import OrderedDict
 from collections.abc import Callable
 
-from broker.units import Millis
+from broker.common.units import Millis
 
 NONCES_MAX = 10_000
 NONCE_TTL_MS = 3_600_000

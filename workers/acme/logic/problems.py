@@ -10,8 +10,8 @@ from typing import ClassVar
 
 import msgspec
 
-from broker.errors import ErrorCode, MeshError
-from broker.text import TEXT_LENGTH_MAX, replace_unprintable
+from broker.common.errors import ErrorCode, MeshError
+from broker.common.text import TEXT_LENGTH_MAX, replace_unprintable
 from broker.wire.challenges import ACMEAuthorizationState
 from workers.shared.httpserver.problem import HTTPError, to_retry_after_seconds
 

@@ -15,9 +15,9 @@ from typing import Annotated, Any, TypeGuard
 
 import msgspec
 
-from broker.certfiles.pem import split_concatenated_der
-from broker.display.formatting import format_rfc3339
-from broker.units import UnixSeconds
+from broker.common.certfiles.pem import split_concatenated_der
+from broker.common.display.formatting import format_rfc3339
+from broker.common.units import UnixSeconds
 from broker.wire.acme import CONTACTS_MAX, ACMEAccount, ACMECertificate, ACMEOrder
 from broker.wire.challenges import ACMEAuthorizationState, ProofState, get_challenge_types_for_name
 from broker.wire.hostname import is_ip_address

@@ -16,9 +16,9 @@ import msgspec
 from joserfc import jwk, jws
 from joserfc.errors import JoseError
 
-from broker.display.duration import format_duration_floor
-from broker.errors import BadCredentialError
-from broker.units import UnixSeconds
+from broker.common.duration import format_duration_floor
+from broker.common.errors import BadCredentialError
+from broker.common.units import UnixSeconds
 from broker.wire.ids import Text
 from broker.wire.login import CLAIM_LENGTH_MAX, GROUPS_MAX, Claim, LoginConfig, VerifiedClaims
 from workers.shared.oidc import ALGORITHMS

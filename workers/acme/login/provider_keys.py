@@ -2,10 +2,10 @@
 
 import asyncio
 
-from broker.clock import boottime_ms
-from broker.errors import BadCredentialError, PeerUnreachableError
-from broker.runtime.paths import Paths
-from broker.settings.sections import OutboundSettings
+from broker.common.clock import boottime_ms
+from broker.common.errors import BadCredentialError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import OutboundSettings
 from workers.acme.login import id_token
 from workers.shared.certificates.crl_lookup import CRL_FILE, get_crl_file_inode_and_mtime
 from workers.shared.oidc import Provider

@@ -13,11 +13,11 @@ from collections.abc import Awaitable, Callable
 import msgspec
 from aiohttp import web
 
-from broker.clock import wall_clock_s
-from broker.errors import CSRRejectedError, ForbiddenError, NotFoundError, UnavailableError
-from broker.runtime.paths import Paths
-from broker.runtime.version import get_installed_version
-from broker.settings.sections import OutboundSettings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import CSRRejectedError, ForbiddenError, NotFoundError, UnavailableError
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.version import get_installed_version
+from broker.common.settings.sections import OutboundSettings
 from broker.wire import login as wire
 from broker.wire import ssh_formats
 from broker.wire.base import Ack, Body

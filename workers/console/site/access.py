@@ -5,8 +5,8 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from broker.display.revocation_report import iter_plan_warnings
-from broker.errors import NotFoundError
+from broker.common.display.revocation_report import iter_plan_warnings
+from broker.common.errors import NotFoundError
 from broker.wire import access as wire
 from broker.wire.base import Body
 from broker.wire.end_access import EndAccess, EndAccessAnswer

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from broker.clock import wall_clock_s
-from broker.display.audit_export import encode_export_line
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.display.audit_export import encode_export_line
+from broker.common.units import UnixSeconds
 from broker.wire import audit
 from broker.wire.audit import VERIFY_TIMEOUT_MS
 from broker.wire.node import GetStatus, StatusView

@@ -6,9 +6,9 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from broker.display import vocabulary
-from broker.display.reporters import describe_known_secrets
-from broker.errors import MalformedMessageError
+from broker.common.display import vocabulary
+from broker.common.display.reporters import describe_known_secrets
+from broker.common.errors import MalformedMessageError
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.base import Body

@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
-from broker.display import health, hints
+from broker.common.display import health, hints
 from broker.wire.deployments import Deployment
 from broker.wire.problems import Action, HealthProblem
 from workers.console.site.jinja_filters import truncate_text

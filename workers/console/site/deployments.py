@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from broker.display.services import list_rows
+from broker.common.display.services import list_rows
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
 from broker.wire.guests import ListGuests, get_service_name
 from broker.wire.node import GetStatus, StatusView

@@ -5,7 +5,7 @@ import shlex
 
 from msgspec.structs import replace
 
-from broker.errors import ForbiddenError, MeshError
+from broker.common.errors import ForbiddenError, MeshError
 from broker.wire import failover
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit

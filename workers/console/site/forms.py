@@ -8,7 +8,7 @@ from urllib.parse import parse_qs, quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 from broker.wire.api import get_endpoint
 from broker.wire.approval import DecideApproval
 from broker.wire.base import Body

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, Person, SetOwner
 from broker.wire.base import Body
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments

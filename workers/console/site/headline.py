@@ -7,16 +7,16 @@ from collections.abc import Sequence
 
 import msgspec
 
-from broker.display.duration import format_age
-from broker.display.health import (
+from broker.common.display.health import (
     collect_health_problems,
     describe_unknown_mesh,
     get_primary_unresponsive_duration_s,
     name_first_expiring_deployment,
 )
-from broker.display.rejoin_hint import describe_rejection
-from broker.display.standby_text import get_state_word, list_standbys, list_unready_standbys
-from broker.display.vocabulary import Tone
+from broker.common.display.rejoin_hint import describe_rejection
+from broker.common.display.standby_text import get_state_word, list_standbys, list_unready_standbys
+from broker.common.display.vocabulary import Tone
+from broker.common.duration import format_age
 from broker.wire.audit import AuditLogEntry
 from broker.wire.node import StatusView
 from workers.console.site.jinja_filters import format_day_and_month, plural

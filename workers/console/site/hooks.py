@@ -2,7 +2,7 @@
 
 import asyncio
 
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from workers.console.composite_handlers import load_hooks, read_recent_hook_runs
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest

@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from broker.display import vocabulary
+from broker.common.display import vocabulary
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
 from broker.wire.roster import ListMembers, MembersView
 from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search

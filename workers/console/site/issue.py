@@ -13,11 +13,16 @@ from typing import Annotated, Literal, get_args
 from msgspec import Meta
 from msgspec.structs import replace
 
-from broker.certfiles import certificate_formats as formats
-from broker.certfiles.loader import load_pki_file
-from broker.display import acme_client_configs
-from broker.display.acme_client_configs import params
-from broker.errors import ConflictError, FileRejectedError, MalformedMessageError, NotFoundError
+from broker.common.certfiles import certificate_formats as formats
+from broker.common.certfiles.loader import load_pki_file
+from broker.common.display import acme_client_configs
+from broker.common.display.acme_client_configs import params
+from broker.common.errors import (
+    ConflictError,
+    FileRejectedError,
+    MalformedMessageError,
+    NotFoundError,
+)
 from broker.wire import guests
 from broker.wire.acme import CreateGuestEABCredentials, GuestEABCredentials
 from broker.wire.base import Body, RedactedRepr

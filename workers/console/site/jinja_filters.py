@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from broker.display.formatting import format_date
+from broker.common.display.formatting import format_date
 
 _SAME_YEAR_S = 300 * 86_400
 _SOON_S = 2 * 86_400

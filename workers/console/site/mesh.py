@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from broker.display.audit_text import describe_audit_entry
-from broker.display.health import collect_health_problems
-from broker.display.vocabulary import Tone
-from broker.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
-from broker.units import DAY_S, UnixSeconds
+from broker.common.display.audit_text import describe_audit_entry
+from broker.common.display.health import collect_health_problems
+from broker.common.display.vocabulary import Tone
+from broker.common.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
+from broker.common.units import DAY_S, UnixSeconds
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
 from broker.wire.deployments import ListDeployments
 from broker.wire.node import GetStatus, MemberListEntry, StatusView

@@ -1,6 +1,6 @@
 """The page that shows who can log in where."""
 
-from broker.display import login_text
+from broker.common.display import login_text
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.login import GetLogin, ListPeople, LoginView, PeopleView
 from workers.console.site.page_spec import Content, DashboardPageSpec

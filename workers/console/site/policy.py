@@ -9,8 +9,8 @@ from collections.abc import Callable, Mapping
 
 import msgspec
 
-from broker.display.policy_text import format_policy_items, parse_policy_patch
-from broker.errors import MalformedMessageError, PolicyRefusedError
+from broker.common.display.policy_text import format_policy_items, parse_policy_patch
+from broker.common.errors import MalformedMessageError, PolicyRefusedError
 from broker.wire.api import get_endpoint
 from broker.wire.base import Body
 from broker.wire.policy import (

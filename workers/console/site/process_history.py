@@ -4,7 +4,7 @@ import asyncio
 from collections import deque
 from collections.abc import Mapping
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.node import ListWorkers, WorkersView
 from workers.shared.httpserver.routes import BrokerRequester
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from broker.display import vocabulary
-from broker.errors import NotFoundError
-from broker.runtime.paths import Paths
-from broker.units import UnixSeconds
+from broker.common.display import vocabulary
+from broker.common.errors import NotFoundError
+from broker.common.runtime.paths import Paths
+from broker.common.units import UnixSeconds
 from broker.wire.metrics import GetMetrics, Metric, MetricsView
 from broker.wire.node import ListWorkers, WorkersView, WorkerView
 from workers.console.site.logtail import read_log_tail

@@ -11,9 +11,8 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from broker.display import backup_copies, renamed_commands, vocabulary, wildcards
-from broker.display.duration import format_age, format_due_in, format_duration, format_time_left
-from broker.display.formatting import (
+from broker.common.display import backup_copies, renamed_commands, vocabulary, wildcards
+from broker.common.display.formatting import (
     escape_for_terminal,
     format_date,
     format_rfc3339,
@@ -21,6 +20,7 @@ from broker.display.formatting import (
     group_digits,
     short_serial,
 )
+from broker.common.duration import format_age, format_due_in, format_duration, format_time_left
 from workers.console.site.jinja_filters import make_qr_code_data_uri, plural, truncate_text
 from workers.shared.httpserver.routes import HTTPResponse
 

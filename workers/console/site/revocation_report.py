@@ -6,7 +6,7 @@ fetch that URL again, so the report follows the hosts as they catch up.
 
 from typing import NamedTuple
 
-from broker.errors import MeshError
+from broker.common.errors import MeshError
 from broker.wire.enforcement import GetRevocationReport, Reach, RevocationReport
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, validate_request
 

@@ -10,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from aiohttp import web
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms
-from broker.display import survival
-from broker.display.health import collect_health_problems
-from broker.display.standby_text import list_unready_standbys
-from broker.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.display import survival
+from broker.common.display.health import collect_health_problems
+from broker.common.display.standby_text import list_unready_standbys
+from broker.common.errors import BadCredentialError, ErrorCode, MeshError, NotFoundError
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH

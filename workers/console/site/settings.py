@@ -2,7 +2,7 @@
 
 import msgspec
 
-from broker.display.invite_text import describe_invite
+from broker.common.display.invite_text import describe_invite
 from broker.wire.console_api import CreateInviteBody, InviteCreated
 from broker.wire.enrollment import InviteListView, ListInvites
 from broker.wire.policy import SCAN_TIMEOUT_MS, GetPolicy, PolicyView

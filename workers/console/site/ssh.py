@@ -1,6 +1,6 @@
 """The SSH page: the certificates of hosts and users, and whether each host enforces revocations."""
 
-from broker.display.ssh_certificates import omit_replaced_revocations
+from broker.common.display.ssh_certificates import omit_replaced_revocations
 from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, IntQueryParameter

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from broker.display.duration import format_duration
-from broker.units import UnixSeconds
+from broker.common.duration import format_duration
+from broker.common.units import UnixSeconds
 from broker.wire.guests import GuestListEntry
 from broker.wire.inventory import CertificateListEntry
 from broker.wire.node import MemberListEntry

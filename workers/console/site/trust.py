@@ -4,11 +4,11 @@ import asyncio
 
 from cryptography import x509
 
-from broker.certfiles import root_formats
-from broker.certfiles.describe import list_permitted_names
-from broker.errors import NotFoundError
-from broker.host.trust_page import get_trust_page_url
-from broker.settings.sections import Settings
+from broker.common.certfiles import root_formats
+from broker.common.certfiles.describe import list_permitted_names
+from broker.common.errors import NotFoundError
+from broker.common.host.trust_page import get_trust_page_url
+from broker.common.settings.sections import Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.node import GetNode, NodeView
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder

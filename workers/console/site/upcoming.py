@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.authority import CAInfoView, GetCAInfo
 from broker.wire.inventory import CertificateListEntry, CertificatesView, ListCertificates
 from workers.console.site.certificates import PAGE_SIZE, search_certificates

@@ -13,11 +13,11 @@ from http import HTTPStatus
 from aiohttp import web
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.errors import MeshError
-from broker.settings.sections import Settings
+from broker.common.clock import wall_clock_s
+from broker.common.errors import MeshError
+from broker.common.settings.sections import Settings
 from broker.wire.revocation_checks import VERDICT_HEADER, CheckState, GetCheckState
-from workers.gateway.check import logic
+from workers.gateway.check import admission
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.httpserver.connection import Connection, make_response_with_default_headers
 from workers.shared.httpserver.dispatch import RequestDispatcher, identify_caller_by_address
@@ -46,7 +46,7 @@ class RevocationCheck:
     ) -> None:
         self._broker = broker
         self._trust = CACertificateAndCRLCache()
-        self._checker = logic.Checker((), b"")
+        self._checker = admission.Checker((), b"")
         self._loaded = GetCheckState()
         self._has_loaded = asyncio.Event()
         self._refresher: asyncio.Task[None] | None = None
@@ -84,13 +84,15 @@ class RevocationCheck:
                     await self._refresh()
                 await asyncio.sleep(REFRESH_S)
         finally:
-            self._checker = logic.Checker((), b"")  # fail closed
+            self._checker = admission.Checker((), b"")  # fail closed
 
     async def _refresh(self) -> None:
         state = await self._broker.ask(self._loaded, CheckState)
         if state.version != self._loaded.version:
             trust = await self._trust.read(self._broker)
-            self._checker = logic.Checker(state.issuers, trust.crl, state.serials, state.holders)
+            self._checker = admission.Checker(
+                state.issuers, trust.crl, state.serials, state.holders
+            )
             self._loaded = GetCheckState(state.version, trust.crl_number if trust.crl else 0)
         self._has_loaded.set()
 
@@ -115,16 +117,16 @@ class RevocationCheck:
         return response
 
     def _answer(self, request: web.BaseRequest) -> web.Response:
-        site = logic.parse_path(request.rel_url.raw_path)
+        site = admission.parse_path(request.rel_url.raw_path)
         if site is None:
             return _build_refusal(HTTPStatus.NOT_FOUND, "unknown-path")
         request[ROUTE_KEY] = "/check"
         if USER_HEADER_ALIAS in request.headers:
             return _build_refusal(HTTPStatus.FORBIDDEN, "invalid")
-        values = request.headers.getall(logic.CERTIFICATE_HEADERS[site.proxy], ())
+        values = request.headers.getall(admission.CERTIFICATE_HEADERS[site.proxy], ())
         try:
             name = self._checker.admit(site, values, wall_clock_s())
-        except logic.RefusedError as error:
+        except admission.RefusedError as error:
             is_down = error.verdict == "no-crl"
             status = HTTPStatus.SERVICE_UNAVAILABLE if is_down else HTTPStatus.FORBIDDEN
             return _build_refusal(status, error.verdict)

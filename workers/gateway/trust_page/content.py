@@ -14,14 +14,14 @@ import msgspec
 import segno
 from cryptography import x509
 
-from broker.certfiles import root_formats
-from broker.certfiles.describe import get_common_name, list_permitted_names
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
-from broker.display.formatting import escape_for_terminal, group_digits
-from broker.host.addresses import is_local_address
-from broker.settings import advertised_addresses
+from broker.common.certfiles import root_formats
+from broker.common.certfiles.describe import get_common_name, list_permitted_names
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.common.display.formatting import escape_for_terminal, group_digits
+from broker.common.host.addresses import is_local_address
+from broker.common.settings import advertised_addresses
 from broker.wire.enrollment import CACertificatesAndCRLsReply
-from workers.gateway.logic import CRL_TYPE, HTML_HEADERS, HTML_TYPE
+from workers.gateway.request_rules import CRL_TYPE, HTML_HEADERS, HTML_TYPE
 from workers.shared.httpserver.routes import HTTPResponse
 
 OWN_CHAIN_LENGTH = 2

@@ -10,9 +10,9 @@ from cryptography import x509
 from cryptography.x509 import ocsp
 from msgspec.structs import replace
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
-from broker.errors import MeshError
-from broker.settings.advertised_addresses import join_host_port
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.errors import MeshError
+from broker.common.settings.advertised_addresses import join_host_port
 from broker.wire.ocsp import GetOCSPResponse, OCSPReply
 from workers.gateway.trust_page.ocsp_hold import REASON_HEADER
 from workers.shared.httpserver.routes import BrokerRequester, HTTPResponse

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from broker.clock import monotonic_ms
+from broker.common.clock import monotonic_ms
 from workers.shared.httpserver.routes import HTTPResponse
 
 REASON_HEADER = "Certmesh-OCSP"

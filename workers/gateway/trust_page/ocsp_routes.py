@@ -5,7 +5,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from broker.settings.sections import Settings
+from broker.common.settings.sections import Settings
 from broker.wire.base import Ack, Body
 from workers.gateway.trust_page.ocsp_hold import RequestHold
 from workers.shared.httpserver.listener import parse_host_and_port

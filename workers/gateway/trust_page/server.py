@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms
-from broker.display import login_text
-from broker.errors import MeshError, NotFoundError, UnavailableError
-from broker.host.trust_page import get_trust_page_url
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.display import login_text
+from broker.common.errors import MeshError, NotFoundError, UnavailableError
+from broker.common.host.trust_page import get_trust_page_url
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
 from broker.wire.base import Ack
 from broker.wire.login import GetLogin, LoginView
-from workers.gateway.logic import NOT_MODIFIED
+from workers.gateway.request_rules import NOT_MODIFIED
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher

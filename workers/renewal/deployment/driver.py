@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.console_api import HookRun
 from workers.renewal.deployment import machine
 from workers.renewal.deployment.records import Observation, Rules, State

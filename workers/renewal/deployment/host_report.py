@@ -1,7 +1,7 @@
 """What a node tells its broker about its own certificate."""
 
-from broker.clock import wall_clock_s
-from broker.units import UnixSeconds
+from broker.common.clock import wall_clock_s
+from broker.common.units import UnixSeconds
 from broker.wire.renewal import ReportOwnCertificate
 from workers.renewal.deployment.records import Health
 from workers.shared.certificates.store import CertificateStore

@@ -14,8 +14,8 @@ the certificate. In `watching` they do, but a crash before the deadline still co
 
 from msgspec.structs import replace
 
-from broker.units import DAY_S, compute_backoff_ms
-from workers.renewal import logic
+from broker.common.units import DAY_S, compute_backoff_ms
+from workers.renewal import outcomes
 from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
 
 STRIKES_MAX = 3
@@ -135,7 +135,7 @@ def _note_working_ports(state: State, seen: Observation) -> State:
     return State(state.health, progress)
 
 
-def _omit_unopened_ports(progress: Progress, seen: Observation) -> list[logic.ProbeResult]:
+def _omit_unopened_ports(progress: Progress, seen: Observation) -> list[outcomes.ProbeResult]:
     """A new port that is still silent says nothing about what the service has loaded."""
     return [p for p in seen.probes or () if p.served_serial or p.target not in progress.new_ports]
 
@@ -233,15 +233,15 @@ def _silence_is_no_news(fault: Health, seen: Observation, rules: Rules) -> bool:
 
 def _judge(state: State, seen: Observation, rules: Rules, now: int) -> Health:
     before, progress, probes = state.health, state.progress, seen.probes or ()
-    outcome = logic.decide_deployment_outcome(seen.failures, probes, may_roll_back=False)
+    outcome = outcomes.decide_deployment_outcome(seen.failures, probes, may_roll_back=False)
     health = replace(
         _build_unconfirmed(state),
         state=outcome.state,
         detail=_join(outcome.detail),
-        step=logic.find_failed_step(seen.failures, probes),
+        step=outcomes.find_failed_step(seen.failures, probes),
         is_final=bool(seen.failures),
-        is_partial=logic.is_partly_served(_omit_unopened_ports(progress, seen)),
-        is_unverified=logic.is_unverified(probes),
+        is_partial=outcomes.is_partly_served(_omit_unopened_ports(progress, seen)),
+        is_unverified=outcomes.is_unverified(probes),
     )
     if seen.unit == "crashing" and rules.is_watched and health.step != "copy":
         detail, step = _join(CRASHING, health.detail), health.step or "probe"
@@ -262,4 +262,4 @@ def _build_unconfirmed(state: State) -> Health:
 
 
 def _join(*parts: str) -> str:
-    return "; ".join(filter(None, parts))[: logic.DETAIL_LENGTH_MAX]
+    return "; ".join(filter(None, parts))[: outcomes.DETAIL_LENGTH_MAX]

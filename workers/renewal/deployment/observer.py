@@ -5,13 +5,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.deploy.messages import Activity
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.deploy.messages import Activity
 from workers.renewal.client_paths import ClientPaths
 from workers.renewal.deployment import machine, probe_policy
 from workers.renewal.deployment.records import Observation, Rules, State
 from workers.renewal.hookset import HookSet
-from workers.renewal.logic import ProbeResult
+from workers.renewal.outcomes import ProbeResult
 from workers.renewal.probe import WAIT_MS, TLSPortProber
 from workers.shared.certificates.versions import LiveCertificate
 

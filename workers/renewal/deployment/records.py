@@ -8,7 +8,7 @@ import msgspec
 from broker.wire.console_api import HookRun
 from broker.wire.deployments import DeploymentStep
 from broker.wire.ids import Count, Hex, ServedState, Text, UnixSeconds
-from workers.renewal.logic import HookEvent, ProbeResult
+from workers.renewal.outcomes import HookEvent, ProbeResult
 
 Phase = Literal["reloading", "waiting", "watching", "rolling_back", "done"]
 

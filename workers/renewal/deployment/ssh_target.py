@@ -2,14 +2,14 @@
 
 from collections.abc import Callable, Sequence
 
-from broker.certfiles.ssh import parse_certificate
-from broker.errors import MeshError
-from broker.host import openssh, sshd, sshd_usage
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.certfiles.ssh import parse_certificate
+from broker.common.errors import MeshError
+from broker.common.host import openssh, sshd, sshd_usage
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire.console_api import HookRun
 from workers.renewal.deployment.records import Observation
-from workers.renewal.logic import ProbeResult
+from workers.renewal.outcomes import ProbeResult
 
 
 class SSHTarget:

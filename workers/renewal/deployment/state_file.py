@@ -9,8 +9,8 @@ import contextlib
 import msgspec
 from msgspec.structs import asdict, replace
 
-from broker.errors import MalformedMessageError
-from broker.runtime.files import replace_file_without_fsync
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.files import replace_file_without_fsync
 from broker.wire.json_files import decode_json
 from workers.renewal.deployment.records import Health, Progress, State
 from workers.shared.certificates.store import CertificateStore

@@ -5,13 +5,13 @@ from collections.abc import Sequence
 import msgspec
 from msgspec.structs import replace
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.settings.sections import RenewalSettings
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import MeshError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.settings.sections import RenewalSettings
 from broker.wire.console_api import HookRun
-from workers.renewal import logic
+from workers.renewal import outcomes
 from workers.renewal.deployment.observer import Observer
 from workers.renewal.deployment.records import Observation, Progress
 from workers.renewal.hookset import HookSet, build_hook_environment
@@ -49,7 +49,7 @@ class TLSTarget(msgspec.Struct):
         started_ms = boottime_ms()
         runs = self.hooks.run("deploy", self.attempt.event, self._build_environment())
         self.hook_ms = boottime_ms() - started_ms if runs else 0
-        return logic.select_failed(runs)
+        return outcomes.select_failed(runs)
 
     def observe(self, failures: Sequence[HookRun]) -> Observation:
         if failures:
@@ -69,7 +69,7 @@ class TLSTarget(msgspec.Struct):
         ]
         took_ms = self.hook_ms + (0 if seen.failures else self.observer.rules.wait_ms)
         attempts_ms = ROLLBACK_MARGIN_ATTEMPTS * (self.policy.attempt_every.ms + took_ms)
-        may_roll_back = self.policy.rollback and logic.can_roll_back_to(
+        may_roll_back = self.policy.rollback and outcomes.can_roll_back_to(
             previous, attempts_ms, wall_clock_s()
         )
         return replace(seen, probes=probes, fallback=previous.serial if may_roll_back else "")
@@ -84,20 +84,20 @@ class TLSTarget(msgspec.Struct):
             return "", f"rollback failed: {error}"
         log(EventName.CERTIFICATE_ROLLED_BACK, host=self.live.host, serial=self.live.serial)
         runs = self.hooks.run_after_rollback(self.attempt.event, self._build_environment())
-        again = logic.select_failed(runs)
-        what = next((run.step for run in again if isinstance(run, logic.FailedStep)), "hook")
+        again = outcomes.select_failed(runs)
+        what = next((run.step for run in again if isinstance(run, outcomes.FailedStep)), "hook")
         messages = dict.fromkeys(
             f"the {what} also fails with the previous certificate"
             if text in cause
             else f"after the rollback, {text}"
-            for text in map(logic.describe_hook_failure, again)
+            for text in map(outcomes.describe_hook_failure, again)
         )
         return self.live.serial, "; ".join(messages)
 
     def finish(self) -> str:
         """Run the post hooks."""
         runs = self.hooks.run("post", self.attempt.event, self._build_environment())
-        return logic.describe_hook_failures(logic.select_failed(runs))
+        return outcomes.describe_hook_failures(outcomes.select_failed(runs))
 
     def _build_environment(self) -> dict[str, str]:
         return build_hook_environment(self.store, self.live)

@@ -9,11 +9,11 @@ import math
 import os
 from collections.abc import Callable
 
-from broker.clock import boottime_ms
-from broker.deploy.messages import DeployRequest, DeployResult
-from broker.deploy.service import ServiceCertificateConfig
-from broker.runtime.boot_id import boot_id
-from broker.units import compute_backoff_ms
+from broker.common.clock import boottime_ms
+from broker.common.deploy.messages import DeployRequest, DeployResult
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.runtime.boot_id import boot_id
+from broker.common.units import compute_backoff_ms
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile
 
 PAUSE_MS_MIN, PAUSE_MS_MAX = 30_000, 900_000

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import msgspec
 
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.node import NodeEndpoint
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services.hooks import SharedReloads

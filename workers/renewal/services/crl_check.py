@@ -8,16 +8,16 @@ from typing import Final
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.deploy.sites import Result
-from broker.errors import MeshError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.logs import setup_logs
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.deploy.sites import Result
+from broker.common.errors import MeshError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.logs import setup_logs
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
 from broker.wire.node import NodeEndpoint
-from workers.renewal.services import site_logic, site_monitor
+from workers.renewal.services import site_monitor, site_verdict
 from workers.renewal.services.site_probe import SiteProber
 
 RETRY_MS: Final = 1_000
@@ -65,15 +65,15 @@ def build_report(settings: Settings, paths: Paths, primary: NodeEndpoint) -> CRL
     return CRLProbeReport(clients.crl_number, ports, sites=tuple(sites))
 
 
-def judge_port(connect: site_logic.Connect) -> CRLState:
+def judge_port(connect: site_verdict.Connect) -> CRLState:
     """A port that checks no CRL is `open` if it also admits clients without a certificate."""
-    state = STATES[site_logic.classify(connect, "newest")]
+    state = STATES[site_verdict.classify(connect, "newest")]
     if state == "none" and connect("none").status == connect("own").status:
         return "open"
     return state
 
 
-def _judge_site(prober: SiteProber, plan: site_logic.Plan, deadline_ms: int) -> CRLState:
+def _judge_site(prober: SiteProber, plan: site_verdict.Plan, deadline_ms: int) -> CRLState:
     while (result := prober.try_paths(plan).result) == "outdated" and boottime_ms() < deadline_ms:
         select.poll().poll(RETRY_MS)
     return STATES[result]

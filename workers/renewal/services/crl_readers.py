@@ -7,7 +7,7 @@ Whatever cannot be read or understood counts as reading one.
 import re
 from pathlib import Path
 
-from broker.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceCertificateConfig
 
 CONFIG_FILES = {"caddy": Path("/etc/caddy/Caddyfile"), "dovecot": Path("/etc/dovecot/dovecot.conf")}
 """The servers whose reload disconnects clients."""

@@ -1,4 +1,4 @@
-"""Send a service's files to the root helper (`broker.deploy.helper`), and wait for its result."""
+"""Send a service's files to the root helper (`common.deploy.helper`), and wait for its result."""
 
 import contextlib
 import socket
@@ -6,9 +6,9 @@ from pathlib import Path
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.deploy.messages import DeployRequest, DeployResult
-from broker.errors import MalformedMessageError
+from broker.common.clock import boottime_ms
+from broker.common.deploy.messages import DeployRequest, DeployResult
+from broker.common.errors import MalformedMessageError
 from broker.wire.json_files import decode_json
 from workers.renewal.hook import HookProcessWaiter
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError

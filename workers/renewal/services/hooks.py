@@ -13,22 +13,22 @@ from pathlib import Path
 from msgspec.structs import replace
 from typing_extensions import override
 
-from broker.clock import wall_clock_s
-from broker.deploy.files import list_names
-from broker.deploy.messages import Activity, DeployRequest, DeployResult
-from broker.deploy.service import TRUST_RECORD_FILE, ServiceCertificateConfig
-from broker.display.duration import Duration
-from broker.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
-from broker.runtime.files import replace_file_without_fsync
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.runtime.unsafe_dirs import UNTRUSTED_BYTES_MAX
-from broker.settings.hooks import Stage
-from broker.settings.sections import HookSettings, Settings
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.files import list_names
+from broker.common.deploy.messages import Activity, DeployRequest, DeployResult
+from broker.common.deploy.service import TRUST_RECORD_FILE, ServiceCertificateConfig
+from broker.common.duration import Duration
+from broker.common.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
+from broker.common.runtime.files import replace_file_without_fsync
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.unsafe_dirs import UNTRUSTED_BYTES_MAX
+from broker.common.settings.hooks import Stage
+from broker.common.settings.sections import HookSettings, Settings
 from broker.wire.console_api import HookRun
 from workers.renewal.hook import HookCommand, HookProcessWaiter
 from workers.renewal.hookset import DIRECTORY_EVENTS, HookSet, build_hook_command
-from workers.renewal.logic import FailedStep
+from workers.renewal.outcomes import FailedStep
 from workers.renewal.services import trust_changes
 from workers.renewal.services.load_record import LoadRecordFile
 from workers.renewal.services.reloader import Reloader

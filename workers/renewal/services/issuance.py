@@ -4,15 +4,15 @@ from collections.abc import Callable
 
 from cryptography import x509
 
-from broker import errors
-from broker.certfiles.key_types import get_key_type
-from broker.certfiles.x509_fields import compute_sha256_fingerprint
-from broker.clock import wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig, ServiceStatus
-from broker.units import compute_due_time
+from broker.common import errors
+from broker.common.certfiles.key_types import get_key_type
+from broker.common.certfiles.x509_fields import compute_sha256_fingerprint
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.common.units import compute_due_time
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
-from workers.renewal import logic
+from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.services.context import NodeContext
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
@@ -68,7 +68,7 @@ class Issuance:
             pass
         except errors.MeshError as error:
             if self._config.names_only and isinstance(error, REFUSALS):
-                self.refusal = format_error_with_hint(error)[: logic.DETAIL_LENGTH_MAX]
+                self.refusal = format_error_with_hint(error)[: outcomes.DETAIL_LENGTH_MAX]
             elif newest is None or not set(names) <= set(newest.sans):
                 self.names_error = error
                 if isinstance(error, errors.ApprovalDeniedError | errors.NameNotAllowedError):
@@ -96,7 +96,7 @@ class Issuance:
         self, issue: IssueCertificate, unless_names_match: str = "", names: tuple[str, ...] = ()
     ) -> IssuedCertificateChain:
         config = self._config
-        csr = self._deployer.store.prepare_csr(reuse_s=logic.PENDING_REUSE_S)
+        csr = self._deployer.store.prepare_csr(reuse_s=outcomes.PENDING_REUSE_S)
         body = RenewServiceBody(csr, config.dns_common_name, unless_names_match, names, config.use)
         issued = issue(config.label, body)
         if not self.wants_names:

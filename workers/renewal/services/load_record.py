@@ -5,10 +5,10 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from broker.deploy.messages import Reload
-from broker.deploy.service import LOAD_RECORD_FILE
-from broker.errors import MalformedMessageError
-from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
+from broker.common.deploy.messages import Reload
+from broker.common.deploy.service import LOAD_RECORD_FILE
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.wire.json_files import decode_json
 from workers.renewal.services import trust_changes
 

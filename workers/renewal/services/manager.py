@@ -10,17 +10,22 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from broker.clock import boottime_ms
-from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
-from broker.errors import MalformedMessageError, MeshError
-from broker.host import service_files
-from broker.runtime import locks
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.main import has_once_flag
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
+from broker.common.clock import boottime_ms
+from broker.common.deploy.service import (
+    STATUS_FILE,
+    ServiceCertificateConfig,
+    ServiceStatus,
+    read_status,
+)
+from broker.common.errors import MalformedMessageError, MeshError
+from broker.common.host import service_files
+from broker.common.runtime import locks
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.main import has_once_flag
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
 from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentReport, judge_report
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json

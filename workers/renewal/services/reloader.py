@@ -9,11 +9,17 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.clock import monotonic_ms
-from broker.deploy import steps
-from broker.deploy.files import KEYSTORE_PASSWORD
-from broker.deploy.messages import CRASH_WINDOW_MS, Activity, DeployRequest, DeployResult, Reload
-from broker.deploy.service import ServiceCertificateConfig
+from broker.common.clock import monotonic_ms
+from broker.common.deploy import steps
+from broker.common.deploy.files import KEYSTORE_PASSWORD
+from broker.common.deploy.messages import (
+    CRASH_WINDOW_MS,
+    Activity,
+    DeployRequest,
+    DeployResult,
+    Reload,
+)
+from broker.common.deploy.service import ServiceCertificateConfig
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services import container_watch, helper_client
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile

@@ -9,19 +9,19 @@ from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from pathlib import Path
 
-from broker import errors
-from broker.certfiles.x509_fields import PARSE_ERRORS
-from broker.clock import boottime_ms, wall_clock_s
-from broker.deploy.service import ServiceCertificateConfig, ServiceStatus, read_status
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.units import compute_due_time
+from broker.common import errors
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus, read_status
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.units import compute_due_time
 from broker.wire.deployments import (
     DeploymentReport,
     DeploymentState,
 )
 from broker.wire.enrollment import IssuedCertificateChain
-from workers.renewal import logic
+from workers.renewal import outcomes
 from workers.renewal.deployment import machine
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
 from workers.renewal.deployment.records import Health, State
@@ -306,7 +306,7 @@ class ServiceRenewer:
 
     def _assess(self, request: _Request) -> tuple[_State, LiveCertificate | None]:
         """Return the state, and the newest usable certificate."""
-        max_age_s = logic.PENDING_REUSE_S if request is _Request.RENEW else 0
+        max_age_s = outcomes.PENDING_REUSE_S if request is _Request.RENEW else 0
         criteria = CertificateDeploymentRequirements(
             self._node.roots, (), self._fraction, self._crl_file, max_age_s, any_name=True
         )
@@ -346,8 +346,8 @@ class ServiceRenewer:
             event = self._hooks.find_pending_ca_or_crl_change_event()
             if event and self._can_deliver_trust_files():
                 if failures := self._deployer.run_hooks_for_event(event):
-                    self._trust.step = logic.find_failed_step(failures, ())
-                    failure = logic.describe_hook_failures(failures)
+                    self._trust.step = outcomes.find_failed_step(failures, ())
+                    failure = outcomes.describe_hook_failures(failures)
                     self._trust.error = f"the service lacks the current CRL: {failure}"
                     self._misses_revocations = self._hooks.has_missed_revocations()
                 self._copies_stamp = self._stamp_copies()

@@ -6,10 +6,15 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from broker.deploy.service import STATUS_FILE, ServiceCertificateConfig, ServiceStatus, read_status
-from broker.runtime.files import ensure_private_directory, replace_file_without_fsync
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.deploy.service import (
+    STATUS_FILE,
+    ServiceCertificateConfig,
+    ServiceStatus,
+    read_status,
+)
+from broker.common.runtime.files import ensure_private_directory, replace_file_without_fsync
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire.deployments import (
     STORED_MAX,
     SUCCESSOR_LENGTH_MAX,
@@ -18,7 +23,7 @@ from broker.wire.deployments import (
     DeploymentStep,
     StoredCertificate,
 )
-from workers.renewal import logic
+from workers.renewal import outcomes
 from workers.renewal.deployment.records import Health
 from workers.shared.certificates.store import CertificateStore
 
@@ -71,7 +76,7 @@ def build(
         report = replace(report, state="failed")
     if not faults:
         return replace(report, verdict=report.state)
-    first, detail = faults[0], "; ".join(f.text for f in faults)[: logic.DETAIL_LENGTH_MAX]
+    first, detail = faults[0], "; ".join(f.text for f in faults)[: outcomes.DETAIL_LENGTH_MAX]
     return replace(
         report,
         verdict=first.state,
@@ -112,7 +117,7 @@ def report_corrupt_config(directory: Path, label: str, reason: str) -> None:
     detail = (
         f"{directory / label}.json is corrupt; for the line that sets it up again, run "
         f"certmesh cert edit {label} ({reason})"
-    )[: logic.DETAIL_LENGTH_MAX]
+    )[: outcomes.DETAIL_LENGTH_MAX]
     status = read_status(directory, label)
     report = replace(
         status.report, state="failed", verdict="failed", step="issue", detail=detail, is_down=False

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.deploy.service import ServiceCertificateConfig
-from broker.host.addresses import is_local_address
-from broker.settings.probe_target import parse_tls_probe_target
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.host.addresses import is_local_address
+from broker.common.settings.probe_target import parse_tls_probe_target
 from workers.renewal import probe
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.client_paths import ClientPaths

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import msgspec
 
-from broker.deploy.service import LOAD_RECORD_FILE
-from broker.deploy.sites import Result, Site
-from broker.errors import MalformedMessageError
-from broker.settings.probe_target import list_server_names, parse_tls_probe_target
+from broker.common.deploy.service import LOAD_RECORD_FILE
+from broker.common.deploy.sites import Result, Site
+from broker.common.errors import MalformedMessageError
+from broker.common.settings.probe_target import list_server_names, parse_tls_probe_target
 from broker.wire.json_files import decode_json
 
 _RESULTS: dict[str, Result] = {

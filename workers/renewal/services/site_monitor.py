@@ -6,20 +6,20 @@ the runtime directory, because the settings state the requirement and the broker
 
 from msgspec.structs import replace
 
-from broker.clock import wall_clock_s
-from broker.deploy.service import list_configs, read_status
-from broker.deploy.sites import Site, read_sites
-from broker.host import listeners
-from broker.host.addresses import is_on_internal_bridge
-from broker.host.service_files import SERVICES_DIR
-from broker.runtime.paths import Paths
-from broker.settings.advertised_addresses import split_host_and_port
-from broker.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
-from broker.settings.sections import Settings
-from broker.settings.validation import is_loopback
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import list_configs, read_status
+from broker.common.deploy.sites import Site, read_sites
+from broker.common.host import listeners
+from broker.common.host.addresses import is_on_internal_bridge
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.runtime.paths import Paths
+from broker.common.settings.advertised_addresses import split_host_and_port
+from broker.common.settings.probe_target import LOCAL_HOST, parse_tls_probe_target
+from broker.common.settings.sections import Settings
+from broker.common.settings.validation import is_loopback
 from broker.wire.base import Ack
 from broker.wire.revocation_checks import SITES_MAX, ReportSites
-from workers.renewal.services import site_logic
+from workers.renewal.services import site_verdict
 from workers.renewal.services.site_scheduler import SiteScheduler
 from workers.shared.loop import WorkerContext
 
@@ -54,7 +54,7 @@ class SiteMonitor:
                 scheduler.start(mesh.primary, self._plan_tests())
         return None if scheduler.is_idle else POLL_MS
 
-    def _plan_tests(self) -> list[site_logic.Plan]:
+    def _plan_tests(self) -> list[site_verdict.Plan]:
         """Plan anew, because Docker may create its bridge after this process has started."""
         sites = self._get_sites().items()
         return [plan_test(url, self._settings)._replace(site=site) for url, site in sites]
@@ -84,14 +84,14 @@ class SiteMonitor:
         return any(parse_tls_probe_target(target).port == port for target in targets)
 
 
-def plan_test(url: str, settings: Settings) -> site_logic.Plan:
+def plan_test(url: str, settings: Settings) -> site_verdict.Plan:
     """Seek a site on this host if only a local proxy can reach the check, and else by its name.
 
     A proxy behind one of this host's bridges usually publishes its port here, so it needs no DNS.
     """
     target = parse_tls_probe_target(url)
     site = Site(target.host, target.port, is_required=True)
-    plan = site_logic.Plan(site, (url,), (target.host,), "always", needs_verdict=True)
+    plan = site_verdict.Plan(site, (url,), (target.host,), "always", needs_verdict=True)
     address = split_host_and_port(settings.listen.check)[0]
     if is_loopback(address):
         return plan._replace(targets=(replace(target, host=LOCAL_HOST).url,), fallback=url)

@@ -12,19 +12,19 @@ from typing import Final, NamedTuple, Self
 
 from cryptography import x509
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.deploy.sites import FAILURES, Result
-from broker.errors import NotAMemberError
-from broker.host import tls_probe, tls_session
-from broker.runtime.paths import Paths
-from broker.settings.probe_target import parse_tls_probe_target
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.deploy.sites import FAILURES, Result
+from broker.common.errors import NotAMemberError
+from broker.common.host import tls_probe, tls_session
+from broker.common.runtime.paths import Paths
+from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.hostname import is_ip_address
 from broker.wire.mesh_api import CRLTestCertificatesBody
 from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
 from workers.renewal import client_paths
-from workers.renewal.services import site_logic
-from workers.renewal.services.site_logic import Client, Observation, Plan, Response
+from workers.renewal.services import site_verdict
+from workers.renewal.services.site_verdict import Client, Observation, Plan, Response
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
@@ -78,7 +78,7 @@ class SiteProber:
             return None
         seen = self.try_paths(plan)
         for pause_s in RELOAD_PAUSES_S:
-            if not site_logic.needs_confirmation(plan, seen) or self._canceled.wait(pause_s):
+            if not site_verdict.needs_confirmation(plan, seen) or self._canceled.wait(pause_s):
                 break
             seen = self.try_paths(plan)
         if seen.result in FAILURES and not self._is_on_own_crl(plan.revoked):
@@ -92,11 +92,11 @@ class SiteProber:
             return Observation("unreachable", plan.targets[0], wall_clock_s())
         if plan.fallback and paths[0].result == "unreachable":
             paths[0] = self._try_path(plan, plan.fallback)
-        return site_logic.combine(plan.site, paths)
+        return site_verdict.combine(plan.site, paths)
 
     def connect(self, address: str, name: str, client: Client) -> Response:
         if self._canceled.is_set():
-            return Response(site_logic.UNREACHABLE)
+            return Response(site_verdict.UNREACHABLE)
         pair = None if client == "none" else self.get_clients().pairs[client]
         response = fetch_response(address, name, pair)
         self._connections += 1
@@ -104,7 +104,7 @@ class SiteProber:
 
     def _try_path(self, plan: Plan, address: str) -> Observation:
         connect = partial(self.connect, address, plan.site.name)
-        result = site_logic.classify(connect, plan.revoked, needs_verdict=plan.needs_verdict)
+        result = site_verdict.classify(connect, plan.revoked, needs_verdict=plan.needs_verdict)
         return Observation(result, address, wall_clock_s())
 
     def _look_without_certificate(self, plan: Plan) -> Observation | None:
@@ -115,7 +115,7 @@ class SiteProber:
         addresses = _list_addresses(plan)
         for address in [one for one in addresses if one in plan.targets] or addresses:
             response = self.connect(address, plan.site.name, "none")
-            if response.text == site_logic.UNREACHABLE:
+            if response.text == site_verdict.UNREACHABLE:
                 continue
             if response.has_asked:
                 return None
@@ -141,15 +141,15 @@ def fetch_response(address: str, name: str, pair: tuple[Path, Path] | None) -> R
     if session.outcome == "answered":
         return Response(session.response.decode("latin-1"), has_asked)
     if session.outcome == "refused" and has_asked:
-        return Response(site_logic.REFUSED)
+        return Response(site_verdict.REFUSED)
     if session.outcome != "silent":  # such as a forwarded port whose container is down
-        return Response(site_logic.UNREACHABLE)
+        return Response(site_verdict.UNREACHABLE)
     if pair and not has_asked:  # a server that hangs asks for nothing either
         try:
             tls_probe.fetch_certificate_chain(target, name, tls_session.CONNECT_TIMEOUT_S)
         except OSError:
-            return Response(site_logic.UNREACHABLE)
-    return Response(site_logic.SILENT, has_asked)
+            return Response(site_verdict.UNREACHABLE)
+    return Response(site_verdict.SILENT, has_asked)
 
 
 def fetch_clients(paths: Paths, primary: NodeEndpoint, directory: Path) -> Clients:

@@ -13,17 +13,17 @@ from pathlib import Path
 import msgspec
 from typing_extensions import override
 
-from broker.clock import boottime_ms
-from broker.deploy.service import ServiceCertificateConfig
-from broker.deploy.sites import SITES_FILE, Site
-from broker.errors import MeshError
-from broker.runtime.files import replace_file_without_fsync, write_atomic
-from broker.runtime.paths import Paths
-from broker.units import compute_backoff_ms
+from broker.common.clock import boottime_ms
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.sites import SITES_FILE, Site
+from broker.common.errors import MeshError
+from broker.common.runtime.files import replace_file_without_fsync, write_atomic
+from broker.common.runtime.paths import Paths
+from broker.common.units import compute_backoff_ms
 from broker.wire.node import NodeEndpoint
 from workers.renewal import port_budget
-from workers.renewal.services import site_logic
-from workers.renewal.services.site_logic import Observation, Plan
+from workers.renewal.services import site_verdict
+from workers.renewal.services.site_verdict import Observation, Plan
 
 RETRY_MS = 10_000
 OPTIONAL_INTERVAL_MS = 3_600_000
@@ -101,7 +101,7 @@ class SiteScheduler:
 
     def invalidate(self, sites: Iterable[Site]) -> None:
         """Make these sites due, because what was seen before a change proves nothing now."""
-        changed = {site.label: site_logic.invalidate(site) for site in sites}
+        changed = {site.label: site_verdict.invalidate(site) for site in sites}
         self.store(changed.get(site.label, site) for site in self.sites)
         for label in changed.keys() & self._timers.keys():
             self._timers[label] = _Timer(self._timers[label].budget)
@@ -136,7 +136,7 @@ class SiteScheduler:
         sites = {site.label: site for site in self.sites}
         for label in results.keys() & sites.keys():
             seen = results[label]
-            site = site_logic.record(sites[label], seen)
+            site = site_verdict.record(sites[label], seen)
             stale_at = seen.at + self._schedule(site, seen.connections) // 1000 + GRACE_S
             sites[label] = msgspec.structs.replace(site, stale_at=stale_at)
         self.store(sites.values())

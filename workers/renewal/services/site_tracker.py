@@ -4,15 +4,15 @@ A reload can report success and change nothing, as in nginx when another site's 
 sites are therefore tested after each reload, and whenever the service starts or stops being served.
 """
 
-from broker.deploy.service import ServiceCertificateConfig
-from broker.deploy.sites import Site, read_sites
-from broker.host.service_files import SERVICES_DIR
-from broker.settings.probe_target import list_client_paths, parse_tls_probe_target
-from workers.renewal.services import site_logic, site_migration
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.sites import Site, read_sites
+from broker.common.host.service_files import SERVICES_DIR
+from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
+from workers.renewal.services import site_migration, site_verdict
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
-from workers.renewal.services.site_logic import Observation, Plan
 from workers.renewal.services.site_scheduler import SiteScheduler
+from workers.renewal.services.site_verdict import Observation, Plan
 from workers.shared.certificates.crl_lookup import CRL_FILE, get_crl_file_inode_and_mtime
 from workers.shared.certificates.store import CertificateStore
 
@@ -52,20 +52,22 @@ class SiteTracker:
     @property
     def fault(self) -> str:
         faulty = [site for site in self._scheduler.sites if site.has_fault]
-        return site_logic.describe_faults(self._config.label, faulty)
+        return site_verdict.describe_faults(self._config.label, faulty)
 
     @property
     def silence(self) -> str:
         """Describes a required site that does not answer although the service's probes pass."""
         silent = [site for site in self._scheduler.sites if site.is_silent and site.is_probed]
         return (
-            site_logic.describe_silence(self._config.label, silent[0])
+            site_verdict.describe_silence(self._config.label, silent[0])
             if silent and self._is_served
             else ""
         )
 
     def begin_cert_add(self) -> None:
-        self._scheduler.store(site_logic.reset(self._scheduler.sites, self._config.reset_crl_test))
+        self._scheduler.store(
+            site_verdict.reset(self._scheduler.sites, self._config.reset_crl_test)
+        )
         self._live_stamp = None
         self._note_reload()
 
@@ -75,7 +77,7 @@ class SiteTracker:
         self._follow_certificate(store)
         self._follow_crl()
         if self._is_served not in {None, is_served}:
-            scheduler.invalidate(map(site_logic.forget_silence, scheduler.sites))
+            scheduler.invalidate(map(site_verdict.forget_silence, scheduler.sites))
         self._is_served = is_served
         if (results := scheduler.take_results()) is not None and self._record(results):
             return True
@@ -99,7 +101,7 @@ class SiteTracker:
         if live := store.load_live_certificate():
             plans = self._plan_tests(live.sans)
             probed = (plan.site for plan in plans.values())
-            sites = site_logic.reconcile(sites, probed, self._config.require_crl_test)
+            sites = site_verdict.reconcile(sites, probed, self._config.require_crl_test)
             self._live_stamp = stamp
         elif self._hooks.needs_only_copies():  # as after `join --again`
             plans = self._plan_tests(tuple(site.name for site in sites if site.is_probed))
@@ -107,7 +109,7 @@ class SiteTracker:
         targets = map(parse_tls_probe_target, self._node.settings.check.sites)
         checked = {Site(target.host, target.port).label for target in targets}
         self._plans = {label: plan for label, plan in plans.items() if label not in checked}
-        self._scheduler.store(site_logic.reset(sites, checked))
+        self._scheduler.store(site_verdict.reset(sites, checked))
 
     def _plan_tests(self, sans: tuple[str, ...]) -> dict[str, Plan]:
         targets: dict[Site, list[str]] = {}

@@ -5,15 +5,15 @@ from collections.abc import Iterator
 
 import msgspec
 
-from broker import errors
-from broker.certfiles.x509_fields import PARSE_ERRORS
-from broker.clock import boottime_ms
-from broker.settings.sections import RenewalSettings
-from broker.units import compute_backoff_ms
+from broker.common import errors
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.clock import boottime_ms
+from broker.common.settings.sections import RenewalSettings
+from broker.common.units import compute_backoff_ms
 from broker.wire.deployments import (
     DeploymentStep,
 )
-from workers.renewal import logic
+from workers.renewal import outcomes
 from workers.shared.push_renewal.report import format_error_with_hint
 
 
@@ -44,7 +44,7 @@ class Task(msgspec.Struct):
         except errors.MeshError as error:
             self.error, self.hint = (
                 format_error_with_hint(error),
-                error.hint[: logic.DETAIL_LENGTH_MAX],
+                error.hint[: outcomes.DETAIL_LENGTH_MAX],
             )
         except OSError as error:
             failure = errors.StorageError(f"cannot write to local storage: {error}")

@@ -11,10 +11,10 @@ from collections.abc import Mapping
 import msgspec
 from cryptography import x509
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
-from broker.deploy.service import ServiceCertificateConfig
-from broker.settings.hooks import get_default_hook_events
-from broker.units import DAY_S
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.settings.hooks import get_default_hook_events
+from broker.common.units import DAY_S
 from workers.renewal.services import crl_readers
 
 EXPIRY_MARGIN_S = 3 * DAY_S

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 from broker.wire import enrollment
 from broker.wire.codec import decode_untagged_struct
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import msgspec
 from cryptography import x509
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
-from broker.clock import wall_clock_s
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.clock import wall_clock_s
 from broker.wire.revocation_checks import HOLDERS_FILE, NO_HOLDERS, RevokedHolders
 from workers.shared.certificates import revoked
 

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from broker.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from workers.shared.certificates import leaf_validation
 from workers.shared.certificates.files import CHAIN_FILE, VERSION_FILES, build_certificate_pem_files
 from workers.shared.certificates.listener_chain import LISTENER_CHAIN_FILE

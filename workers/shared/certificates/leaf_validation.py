@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.serialization import (
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
 
-from broker.certfiles.pem import split_concatenated_der
-from broker.certfiles.x509_fields import PARSE_ERRORS, get_sans
-from broker.errors import CSRRejectedError, MalformedMessageError
-from broker.units import UnixSeconds
+from broker.common.certfiles.pem import split_concatenated_der
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans
+from broker.common.errors import CSRRejectedError, MalformedMessageError
+from broker.common.units import UnixSeconds
 from broker.wire.hostname import is_ip_address
 
 SIGNATURE_ERRORS: tuple[type[Exception], ...] = (InvalidSignature, *PARSE_ERRORS)

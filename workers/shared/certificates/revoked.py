@@ -10,7 +10,7 @@ from typing import NamedTuple
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from broker.units import BACKDATE_S
+from broker.common.units import BACKDATE_S
 from broker.wire import lost_holders
 from broker.wire.revocation_checks import RevokedHolders
 

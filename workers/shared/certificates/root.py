@@ -6,8 +6,8 @@ During a CA rollover a second root is also trusted. The broker takes it from a s
 import hmac
 import ssl
 
-from broker.certfiles.x509_fields import compute_sha256_fingerprint
-from broker.errors import NoMeshError
+from broker.common.certfiles.x509_fields import compute_sha256_fingerprint
+from broker.common.errors import NoMeshError
 from broker.wire.node import Membership
 
 

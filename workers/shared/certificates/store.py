@@ -27,19 +27,19 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.certfiles.key_types import get_key_type
-from broker.certfiles.x509_fields import format_serial, get_sans
-from broker.clock import wall_clock_s
-from broker.errors import CSRRejectedError, NameNotAllowedError, NotFoundError
-from broker.runtime import locks, symlink_copies
-from broker.runtime.files import (
+from broker.common.certfiles.key_types import get_key_type
+from broker.common.certfiles.x509_fields import format_serial, get_sans
+from broker.common.clock import wall_clock_s
+from broker.common.errors import CSRRejectedError, NameNotAllowedError, NotFoundError
+from broker.common.runtime import locks, symlink_copies
+from broker.common.runtime.files import (
     create_and_fsync_files,
     ensure_private_directory,
     fsync_directory,
     replace_file_without_fsync,
     write_atomic,
 )
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from broker.wire.guests import KeyType
 from broker.wire.hostname import consists_of_dns_labels
 from workers.shared.certificates import leaf_validation, versions

@@ -11,14 +11,14 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from broker.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
-from broker.certfiles.x509_fields import (
+from broker.common.certfiles.ca_certificate import is_later_reissue_of_same_ca_key
+from broker.common.certfiles.x509_fields import (
     PARSE_ERRORS,
     compute_sha256_fingerprint,
     format_serial,
     get_sans,
 )
-from broker.units import UnixSeconds
+from broker.common.units import UnixSeconds
 from workers.shared.certificates import leaf_validation, listener_chain
 from workers.shared.certificates.files import VERSION_FILES
 

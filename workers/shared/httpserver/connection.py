@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import LineTooLong
 from typing_extensions import override
 
-from broker.errors import MalformedMessageError, OversizedMessageError, UnavailableError
+from broker.common.errors import MalformedMessageError, OversizedMessageError, UnavailableError
 from broker.wire.mesh_api import REPLY_JSON
 from broker.wire.node import NodeEndpoint
 from workers.shared.httpserver.limits import HTTPServerLimits

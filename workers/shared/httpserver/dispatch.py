@@ -19,7 +19,7 @@ import msgspec
 from aiohttp import hdrs, web
 from msgspec.structs import replace
 
-from broker import errors
+from broker.common import errors
 from broker.wire.base import RedactedRepr, Reply
 from broker.wire.node import GetNode, NodeEndpoint, NodeView
 from broker.wire.operator_names import OPERATOR_HEADER

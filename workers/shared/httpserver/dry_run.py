@@ -10,7 +10,7 @@ from urllib.parse import unquote_plus
 
 import msgspec
 
-from broker.errors import MalformedMessageError
+from broker.common.errors import MalformedMessageError
 from broker.wire.reasons import Reason
 from workers.shared.httpserver.routes import Route
 

@@ -6,9 +6,9 @@ unchanged. These endpoints need no credentials and reveal only the node's state.
 
 import msgspec
 
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import MeshError
-from broker.units import Millis, UnixSeconds
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import MeshError
+from broker.common.units import Millis, UnixSeconds
 from broker.wire.console_api import HealthCheckResponse
 from broker.wire.mesh_api import REPLY_JSON
 from broker.wire.node import GetNode, NodeView

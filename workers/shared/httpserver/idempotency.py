@@ -8,7 +8,7 @@ import hashlib
 import hmac
 import re
 
-from broker.errors import ConflictError, MalformedMessageError
+from broker.common.errors import ConflictError, MalformedMessageError
 
 IDEMPOTENCY_HEADER = "Idempotency-Key"
 KEY_LENGTH_MAX = 255

@@ -16,13 +16,13 @@ from typing import Protocol
 from typing_extensions import override
 
 from broker.client import AsyncLink, AsyncSubscription
-from broker.clock import boottime_ms
-from broker.errors import MeshError, SettingsError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.paths import Paths
-from broker.runtime.throttle import PerKeyIntervalThrottle
+from broker.common.clock import boottime_ms
+from broker.common.errors import MeshError, SettingsError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.paths import Paths
+from broker.common.runtime.throttle import PerKeyIntervalThrottle
 from broker.wire.base import Event
 from broker.wire.ids import Service
 from workers.shared.httpserver.listener import list_open_ports

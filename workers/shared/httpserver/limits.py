@@ -7,7 +7,7 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from broker.runtime.throttle import PerKeyIntervalThrottle
+from broker.common.runtime.throttle import PerKeyIntervalThrottle
 
 RESERVED_DESCRIPTORS = 128
 """File descriptors reserved for listeners, the broker client, the event loop and files (about 25 in

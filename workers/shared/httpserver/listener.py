@@ -8,8 +8,8 @@ import stat
 from pathlib import Path
 from weakref import WeakSet
 
-from broker.errors import ConflictError, SettingsError, UnavailableError
-from broker.host.addresses import resolve_wildcard_bind_address
+from broker.common.errors import ConflictError, SettingsError, UnavailableError
+from broker.common.host.addresses import resolve_wildcard_bind_address
 
 SOCKET_MODE = 0o600
 PORT_MAX = 65_535

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from broker.clock import boottime_ms
-from broker.errors import ErrorCode
-from broker.runtime.metrics import OTHER, MetricsRecorder
+from broker.common.clock import boottime_ms
+from broker.common.errors import ErrorCode
+from broker.common.runtime.metrics import OTHER, MetricsRecorder
 from broker.wire.metrics import Metric
 
 Serve = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]

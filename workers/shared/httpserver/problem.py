@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
-from broker.errors import ErrorCode, InternalError, MeshError
+from broker.common.errors import ErrorCode, InternalError, MeshError
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason

@@ -13,8 +13,8 @@ from urllib.parse import unquote
 import msgspec
 from msgspec.structs import replace
 
-from broker.errors import ErrorCode, ForbiddenError, MalformedMessageError, NotFoundError
-from broker.runtime.metrics import MetricsRecorder
+from broker.common.errors import ErrorCode, ForbiddenError, MalformedMessageError, NotFoundError
+from broker.common.runtime.metrics import MetricsRecorder
 from broker.wire.base import Body, Message, Reply, Request
 from broker.wire.ids import Scope
 from broker.wire.mesh_api import REPLY_JSON

@@ -24,12 +24,12 @@ from socket import (
 
 from aiohttp import web
 
-from broker.clock import boottime_ms
-from broker.errors import ThrottledError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.runtime.metrics import MetricsRecorder
-from broker.runtime.throttle import PerKeyIntervalThrottle, TokenBuckets
+from broker.common.clock import boottime_ms
+from broker.common.errors import ThrottledError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.runtime.metrics import MetricsRecorder
+from broker.common.runtime.throttle import PerKeyIntervalThrottle, TokenBuckets
 from workers.shared.httpserver.connection import Connection, ConnectionOrigin
 from workers.shared.httpserver.limits import (
     AuthenticatedQuota,

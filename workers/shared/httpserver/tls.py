@@ -7,8 +7,8 @@ from pathlib import Path
 
 import msgspec
 
-from broker.errors import MalformedMessageError, UnavailableError
-from broker.runtime.paths import Paths
+from broker.common.errors import MalformedMessageError, UnavailableError
+from broker.common.runtime.paths import Paths
 from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.shared.certificates.listener_chain import get_tls_listener_chain_path

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from typing_extensions import override
 
-from broker.settings.validation import is_public_address
+from broker.common.settings.validation import is_public_address
 
 if TYPE_CHECKING:
     from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool

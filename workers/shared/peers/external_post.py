@@ -19,12 +19,12 @@ import requests
 from requests.adapters import HTTPAdapter
 from typing_extensions import override
 
-from broker.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
-from broker.errors import FileRejectedError, MalformedMessageError, NoMeshError
-from broker.runtime import bundle
-from broker.runtime.paths import Paths
-from broker.settings.sections import NO_PROXY, OutboundSettings
-from broker.settings.validation import is_loopback
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
+from broker.common.errors import FileRejectedError, MalformedMessageError, NoMeshError
+from broker.common.runtime import bundle
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import NO_PROXY, OutboundSettings
+from broker.common.settings.validation import is_loopback
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_certificate_revoked
 from workers.shared.membership import load_membership
 from workers.shared.peers.abortable_sockets import OpenSockets
@@ -129,7 +129,7 @@ def _load_host_store(context: ssl.SSLContext) -> None:
 
 def _convert_to_pem(file: Path) -> str:
     """Convert a certificate file in a format that OpenSSL cannot load to PEM."""
-    from broker.certfiles.loader import FILE_BYTES_MAX, load_pki_file  # noqa: PLC0415 (rarely needed)
+    from broker.common.certfiles.loader import FILE_BYTES_MAX, load_pki_file  # noqa: PLC0415 (rarely needed)
 
     with file.open("rb") as source:
         content = source.read(FILE_BYTES_MAX + 1)

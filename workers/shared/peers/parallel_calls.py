@@ -10,9 +10,9 @@ from typing import Generic, Protocol, Self, TypeVar
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.errors import NoMeshError, PeerUnreachableError
-from broker.runtime.paths import Paths
+from broker.common.clock import boottime_ms
+from broker.common.errors import NoMeshError, PeerUnreachableError
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from broker.errors import MeshError, NotPrimaryError, UnavailableError
-from broker.runtime.paths import Paths
+from broker.common.errors import MeshError, NotPrimaryError, UnavailableError
+from broker.common.runtime.paths import Paths
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.shared.membership import load_membership

@@ -25,11 +25,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from urllib3.exceptions import InsecureRequestWarning
 
-from broker.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
-from broker.errors import MalformedMessageError, PinMismatchError
-from broker.host.remote_clock import NO_CHECK_TIME
-from broker.runtime.paths import Paths
-from broker.settings.advertised_addresses import split_host_and_port
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, compute_sha256_fingerprint
+from broker.common.errors import MalformedMessageError, PinMismatchError
+from broker.common.host.remote_clock import NO_CHECK_TIME
+from broker.common.runtime.paths import Paths
+from broker.common.settings.advertised_addresses import split_host_and_port
 from broker.wire.base import Body
 from broker.wire.node import Membership, NodeEndpoint
 from workers.shared.certificates.crl_lookup import (

@@ -6,7 +6,7 @@ a primary.
 
 from typing import TYPE_CHECKING, Protocol
 
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.node import Membership
 
 if TYPE_CHECKING:

@@ -18,10 +18,10 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.errors import NotAMemberError, PeerUnreachableError
-from broker.runtime.wakeup import PollWakeupEvent
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import NotAMemberError, PeerUnreachableError
+from broker.common.runtime.wakeup import PollWakeupEvent
+from broker.common.units import Millis
 
 GRACE_MS = 2_000
 """A call normally hits its own timeout and reports why. If not, it is aborted this much later."""

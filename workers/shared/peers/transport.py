@@ -16,8 +16,8 @@ from typing_extensions import override
 from urllib3.exceptions import HTTPError
 from urllib3.util import Timeout
 
-from broker import errors
-from broker.clock import boottime_ms
+from broker.common import errors
+from broker.common.clock import boottime_ms
 from broker.wire import reasons
 from broker.wire.mesh_api import ProblemDocument
 from broker.wire.node import NodeEndpoint

@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from broker.errors import DeadlineError, LeaseLostError, MeshError
-from broker.units import Millis
+from broker.common.errors import DeadlineError, LeaseLostError, MeshError
+from broker.common.units import Millis
 from broker.wire.base import Body, Reply
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.mesh_api import InstallCertificateBody, RekeyCSRRequestBody

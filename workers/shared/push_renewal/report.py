@@ -2,9 +2,9 @@
 
 import msgspec
 
-from broker.errors import MeshError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
+from broker.common.errors import MeshError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
 from broker.wire.work import InstallResult, WorkFailed, WorkResult
 
 DETAIL_LENGTH_MAX = 1024

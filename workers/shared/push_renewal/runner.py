@@ -10,12 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol, TypeVar
 
-from broker.clock import boottime_ms
-from broker.errors import InternalError, LeaseLostError, MeshError, StorageError
-from broker.runtime.log_events import EventName
-from broker.runtime.logs import log
-from broker.settings.sections import RenewalSettings
-from broker.units import Millis
+from broker.common.clock import boottime_ms
+from broker.common.errors import InternalError, LeaseLostError, MeshError, StorageError
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logs import log
+from broker.common.settings.sections import RenewalSettings
+from broker.common.units import Millis
 from broker.wire import renewal
 from broker.wire import work as wire
 from broker.wire.base import Ack, Reply, Request

@@ -11,8 +11,8 @@ from functools import partial
 
 from supervisor import supervisord
 
-from broker.runtime import last_tick
-from broker.runtime.heap_sharing import HeapSharing
+from broker.common.runtime import last_tick
+from broker.common.runtime.heap_sharing import HeapSharing
 from workers.shared.supervisord import heap, member_groups, preload
 from workers.shared.supervisord.server_options import PreloadingServerOptions
 

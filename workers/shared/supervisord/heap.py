@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import CodeType
 
-from broker.runtime.heap_sharing import HeapSharing
+from broker.common.runtime.heap_sharing import HeapSharing
 
 TESTED_VERSIONS = frozenset({(3, 11), (3, 12), (3, 13)})
 _VERSIONS_WITH_IMMORTAL_OBJECTS = frozenset({(3, 12), (3, 13)})

@@ -9,7 +9,7 @@ from typing import Any
 from supervisor.medusa.asyncore_25 import ExitNow
 from supervisor.supervisord import Supervisor
 
-from broker.runtime.paths import Paths
+from broker.common.runtime.paths import Paths
 from broker.wire.watchdog import KEY_HOLDER_GROUPS
 
 

@@ -11,10 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from broker.errors import SettingsError
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import apply_environment_overrides, load_settings, parse_settings
-from broker.settings.sections import Settings
+from broker.common.errors import SettingsError
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import (
+    apply_environment_overrides,
+    load_settings,
+    parse_settings,
+)
+from broker.common.settings.sections import Settings
 
 PROGRAMS = (
     "broker",

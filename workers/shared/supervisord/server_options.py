@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from supervisor.options import ServerOptions
 
-from broker.runtime import last_tick
-from broker.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
+from broker.common.runtime import last_tick
+from broker.common.runtime.heap_sharing import RPC_NAMESPACE, HeapSharing
 from workers.shared import activation
 from workers.shared.supervisord import child, heap
 from workers.shared.supervisord.preload import PreloadedPrograms

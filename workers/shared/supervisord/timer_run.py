@@ -23,17 +23,17 @@ from msgspec.structs import replace
 
 from broker.client import BrokerClient
 from broker.client.protocol import R
-from broker.clock import boottime_ms, wall_clock_s
-from broker.errors import DeadlineError, InternalError, MeshError
-from broker.runtime.exit_codes import Exit
-from broker.runtime.log_events import EventName
-from broker.runtime.logfile import LogFile
-from broker.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
-from broker.runtime.parent_death import die_with_parent
-from broker.runtime.paths import Paths
-from broker.settings.sections import Settings
-from broker.text import TEXT_LENGTH_MAX
-from broker.units import BACKDATE_S
+from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.errors import DeadlineError, InternalError, MeshError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.log_events import EventName
+from broker.common.runtime.logfile import LogFile
+from broker.common.runtime.main import FOREGROUND, MANAGED, ONCE, run_process
+from broker.common.runtime.parent_death import die_with_parent
+from broker.common.runtime.paths import Paths
+from broker.common.settings.sections import Settings
+from broker.common.text import TEXT_LENGTH_MAX
+from broker.common.units import BACKDATE_S
 from broker.wire import timer
 from broker.wire.base import Request
 from broker.wire.ids import Service

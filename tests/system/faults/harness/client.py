@@ -15,9 +15,9 @@ from random import Random
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.errors import ErrorCode
-from broker.pki.csr import parse_csr
+from broker.common.clock import boottime_ms
+from broker.common.errors import ErrorCode
+from broker.server.rules.pki.csr import parse_csr
 from broker.wire.operator_names import OPERATOR_HEADER
 from tests.system.faults.harness.http_probe import (
     HTTPRequest,

@@ -15,8 +15,8 @@ from typing import Literal
 
 import msgspec
 
-from broker.clock import boottime_ms
-from broker.errors import ErrorCode
+from broker.common.clock import boottime_ms
+from broker.common.errors import ErrorCode
 from broker.wire.mesh_api import ProblemDocument
 from workers.shared.httpserver.problem import PROBLEM_TYPE
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from cryptography import x509
 
-from broker.errors import MeshError
-from broker.ledger.ledger import Ledger
-from broker.ledger.sqlite.file import connect, verify_ledger_file_hash_chain
+from broker.common.errors import MeshError
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.sqlite.file import connect, verify_ledger_file_hash_chain
 from broker.wire.codec import decode_journal_record
 from broker.wire.facts import (
     AnyFact,

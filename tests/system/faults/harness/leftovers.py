@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from broker.backup import fresh_copy
+from broker.server.cluster.backup import fresh_copy
 from tests.support.polling import eventually
 from tests.system.faults.harness.mesh import ProxiedNode, SupervisedMesh
 

@@ -19,8 +19,8 @@ from typing import TypeVar
 
 import msgspec
 
-from broker.runtime.paths import Paths, resolve_node_paths
-from broker.settings.loading import load_settings
+from broker.common.runtime.paths import Paths, resolve_node_paths
+from broker.common.settings.loading import load_settings
 from broker.wire.node import Membership, NodeView, StatusView
 from tests.support.faults.real_node import RealNode
 from tests.support.polling import eventually

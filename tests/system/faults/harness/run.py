@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from random import Random
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from broker.wire.approval import ApprovalListView
 from broker.wire.failover import MergeConflictListView
 from broker.wire.node import NodeView

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from broker.clock import boottime_ms
+from broker.common.clock import boottime_ms
 from tests.system.faults.harness.injector import FaultInjector
 from tests.system.faults.harness.mesh import SupervisedMesh
 from tests.system.faults.harness.report import format_seed_failure_report, format_seed_summary

@@ -11,7 +11,7 @@ from random import Random
 
 import msgspec
 
-from broker.clock import wall_clock_s
+from broker.common.clock import wall_clock_s
 from broker.wire.base import Ack
 from broker.wire.console_api import (
     CreateInviteBody,

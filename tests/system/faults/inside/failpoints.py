@@ -22,28 +22,28 @@ WEAKENED = "CERTMESH_WEAKENED"
 """Selects a durability guarantee to disable, to check that the harness detects its loss."""
 
 BROKER = (
-    ("write-new", "broker.runtime.files", "create_and_fsync_file"),
-    ("sync-names", "broker.runtime.files", "fsync_directory"),
-    ("write-atomic", "broker.runtime.files", "write_atomic"),
-    ("row", "broker.ledger.journal", "insert"),
-    ("head", "broker.ledger.journal", "write_head"),
-    ("fold", "broker.ledger.projection", "apply_record_and_append_to_journal"),
-    ("begin", "broker.ledger.transactions", "Store.begin"),
-    ("commit", "broker.ledger.transactions", "Store.commit"),
-    ("remember", "broker.ledger.local_state", "LocalState.store_reply"),
-    ("decide", "broker.core.dispatch", "Dispatcher.dispatch"),
-    ("finish", "broker.core.dispatch", "Dispatcher.finish"),
-    ("answer", "broker.core.loop", "_encode_reply"),
-    ("send", "broker.core.loop", "BrokerLoop._send"),
-    ("publish", "broker.core.loop", "BrokerLoop._publish"),
-    ("tick", "broker.periodic", "PeriodicTasks.run"),
-    ("job", "broker.core.background", "BackgroundJobs._run_job"),
+    ("write-new", "broker.common.runtime.files", "create_and_fsync_file"),
+    ("sync-names", "broker.common.runtime.files", "fsync_directory"),
+    ("write-atomic", "broker.common.runtime.files", "write_atomic"),
+    ("row", "broker.server.ledger.journal", "insert"),
+    ("head", "broker.server.ledger.journal", "write_head"),
+    ("fold", "broker.server.ledger.projection", "apply_record_and_append_to_journal"),
+    ("begin", "broker.server.ledger.transactions", "Store.begin"),
+    ("commit", "broker.server.ledger.transactions", "Store.commit"),
+    ("remember", "broker.server.ledger.local_state", "LocalState.store_reply"),
+    ("decide", "broker.server.engine.core.dispatch", "Dispatcher.dispatch"),
+    ("finish", "broker.server.engine.core.dispatch", "Dispatcher.finish"),
+    ("answer", "broker.server.engine.core.loop", "_encode_reply"),
+    ("send", "broker.server.engine.core.loop", "BrokerLoop._send"),
+    ("publish", "broker.server.engine.core.loop", "BrokerLoop._publish"),
+    ("tick", "broker.server.periodic", "PeriodicTasks.run"),
+    ("job", "broker.server.engine.core.background", "BackgroundJobs._run_job"),
 )
 
 RENEWAL = (
-    ("write-new", "broker.runtime.files", "create_and_fsync_file"),
-    ("sync-names", "broker.runtime.files", "fsync_directory"),
-    ("write-atomic", "broker.runtime.files", "write_atomic"),
+    ("write-new", "broker.common.runtime.files", "create_and_fsync_file"),
+    ("sync-names", "broker.common.runtime.files", "fsync_directory"),
+    ("write-atomic", "broker.common.runtime.files", "write_atomic"),
 )
 
 
@@ -95,7 +95,7 @@ def disable_durability_guarantee(what: str) -> None:
     `what` is `synchronous=NORMAL` (weaker SQLite syncing) or `names` (no directory fsync).
     """
     if what.startswith("synchronous="):
-        file: Any = importlib.import_module("broker.ledger.sqlite.file")
+        file: Any = importlib.import_module("broker.server.ledger.sqlite.file")
         strong = file.configure
 
         def configure(path: Path, connection: Any) -> None:
@@ -104,7 +104,7 @@ def disable_durability_guarantee(what: str) -> None:
 
         file.configure = configure
     elif what == "names":
-        files: Any = importlib.import_module("broker.runtime.files")
+        files: Any = importlib.import_module("broker.common.runtime.files")
         files.fsync_directory = lambda _path: None
 
 

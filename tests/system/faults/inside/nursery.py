@@ -19,7 +19,7 @@ def main() -> int:
     if failpoints.VARIABLE in os.environ:
         failpoints.install_failpoints("broker")
     from broker.__main__ import main as run_broker  # noqa: PLC0415 (import after the failpoints are installed)
-    from broker.runtime.parent_death import die_with_parent  # noqa: PLC0415
+    from broker.common.runtime.parent_death import die_with_parent  # noqa: PLC0415
 
     for line in sys.stdin:
         child = os.fork()

@@ -29,7 +29,7 @@ OLDER: tuple[SourcePatch, ...] = (
         '    beat_every_ms: Count\n    node: Text = ""\n',
         "    beat_every_ms: Count\n",
     ),
-    ("broker/processes/registry.py", "        node=processes.node.host,\n", ""),
+    ("broker/server/engine/processes/registry.py", "        node=processes.node.host,\n", ""),
 )
 NEWER: tuple[SourcePatch, ...] = (
     (

@@ -1,0 +1,105 @@
+"""`certmesh ca reissue`: change the intermediate's name constraints or CRL URL."""
+
+import click
+
+from broker.cli.commands.ca import root_key
+from broker.cli.context import CLIContext
+from broker.cli.node.ca_options import domain_option, network_option
+from broker.cli.node.crl_url import confirm_crl_url_works
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal.json_output import to_json_value
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.authority import CAInfoView, GetCAInfo, ReissueIssuingCertificate
+from broker.wire.problems import ProblemCode, list_received
+
+TIMEOUT_MS = 60_000
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@domain_option
+@network_option
+@click.option(
+    "--critical-constraints/--no-critical-constraints",
+    "critical",
+    default=None,
+    help="Whether to mark the name constraints critical. Mbed TLS clients cannot connect if so.",
+)
+@click.option("--crl-url", metavar="URL", help="Set the policy's crl_url; '' removes it.")
+@click.option(
+    "--narrow", is_flag=True, help="Drop the domains and networks that the policy does not allow."
+)
+@click.option(
+    "--passphrase-file", metavar="PATH|-", help="Read the passphrase from a file or stdin."
+)
+@root_key.kit_option
+@pass_session
+def reissue(
+    ctx: CLIContext,
+    *,
+    domains: tuple[str, ...],
+    networks: tuple[str, ...],
+    critical: bool | None,
+    crl_url: str | None,
+    narrow: bool,
+    passphrase_file: str | None,
+    kit_file: str | None,
+) -> int:
+    """Change what the intermediate CA may sign.
+
+    Adds the domains and networks to both the intermediate certificate and the policy. The root
+    stays the same, so clients need no changes. This needs the root key, which the passphrase opens
+    on the host that created the CA, and the recovery kit on any key holder.
+    """
+    api = ctx.create_api_client(TIMEOUT_MS)
+    before = api.call(GetCAInfo())
+    if crl_url and crl_url != before.crl_url:
+        confirm_crl_url_works(ctx, crl_url)
+    passphrase, kit = root_key.read_secrets(ctx, passphrase_file, kit_file)
+    request = ReissueIssuingCertificate(
+        passphrase.encode(),
+        kit=kit,
+        domains=domains,
+        networks=networks,
+        critical=critical,
+        crl_url=crl_url,
+        narrow=narrow,
+    )
+    view = api.call(request)
+    is_reissued = view.issuing_pem != before.issuing_pem
+    if ctx.json:
+        ctx.screen.print_json_at_end(
+            "ca-reissue", to_json_value(view) | {"reissued": is_reissued, "changed": is_reissued}
+        )
+    else:
+        ctx.screen.line(
+            "reissued the intermediate CA certificate; the root is unchanged"
+            if is_reissued
+            else "the intermediate CA certificate needed no change"
+        )
+        ctx.screen.print_label_value_pairs(build_ca_name_constraint_rows(view))
+    ctx.screen.report_all(list_received(view.problems, view.warnings))
+    if before.crl_url not in {"", view.crl_url}:
+        ctx.screen.report(
+            ProblemCode.CRL_OLD_URL_NEEDED,
+            f"keep serving {before.crl_url} until the existing certificates expire",
+        )
+    if is_reissued and not ctx.json:
+        ctx.screen.print_note(
+            "hosts and their services get the new chain automatically, and devices with "
+            "their next certificate; replace any copy of `ca export --bundle`"
+        )
+        if domains or networks:
+            ctx.screen.print_note("hosts that use SSH certificates must repeat `ssh enable`")
+    return Exit.OK
+
+
+def build_ca_name_constraint_rows(view: CAInfoView) -> list[tuple[str, str]]:
+    """Return the rows that show what the CA may sign."""
+    where = "root and intermediate" if view.root_constraints else "intermediate only"
+    criticality = "critical" if view.critical_constraints else "not critical"
+    return [
+        ("names", ", ".join(view.permitted_names) or "none"),
+        ("networks", ", ".join(view.permitted_networks) or "none"),
+        ("constraints", f"{where}, {criticality}"),
+        *([("CRL URL", view.crl_url)] if view.crl_url else []),
+    ]

@@ -1,0 +1,254 @@
+"""`certmesh ca rollover`: replace the CA, with a period in which both roots are trusted.
+
+Exit statuses: 3 if a node blocks the next step, 7 for a wrong passphrase, 8 if --wait times out,
+and 9 if the step is not possible in the current phase.
+"""
+
+from contextlib import suppress
+
+import click
+
+from broker.cli.commands.ca import root_key
+from broker.cli.context import CLIContext
+from broker.cli.options import DURATION, CommandGroup, pass_session
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.cli.terminal.prompt import ask_secret, read_secret_from_file_or_stdin
+from broker.common.display.formatting import format_date, group_digits
+from broker.common.duration import Duration
+from broker.common.errors import MeshError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.text import abbreviate_list
+from broker.wire.problems import ProblemCode
+from broker.wire.rollover import (
+    AbortRollover,
+    FinishRollover,
+    GetRollover,
+    RolloverView,
+    StartRollover,
+)
+
+START_TIMEOUT_MS = 90_000
+"""Longer than the admin API's own timeout, because key derivation is slow on small boards."""
+STEP_TIMEOUT_MS = 40_000
+MAX_HOSTS_SHOWN = 20
+
+PHASE_DESCRIPTIONS = {
+    "none": "no rollover is in progress",
+    "trusting": "the new root is being distributed; the current CA still issues certificates",
+    "switched": "the new CA issues certificates; hosts still trust the old root",
+}
+
+
+@click.group(cls=CommandGroup)
+def rollover() -> None:
+    """Replace the CA without downtime.
+
+    Hosts trust the new root before it is used, and the old root until it is no longer needed.
+    """
+
+
+@rollover.command()
+@click.option(
+    "--passphrase-file", metavar="PATH|-", help="Read the passphrase from a file or stdin."
+)
+@click.option(
+    "--domain",
+    "--name",
+    "names",
+    multiple=True,
+    help="Permit this domain in addition to those in the policy.",
+)
+@click.option(
+    "--network",
+    "networks",
+    multiple=True,
+    help="Permit this network in addition to those in the policy.",
+)
+@click.option(
+    "--constrain-root/--no-constrain-root",
+    default=None,
+    help="Whether the new root has name constraints (default: as the current root).",
+)
+@root_key.kit_option
+@click.option("--without-kit", is_flag=True, help="Proceed even if the old root cannot cross-sign.")
+@pass_session
+def start(
+    ctx: CLIContext,
+    *,
+    passphrase_file: str | None,
+    kit_file: str | None,
+    without_kit: bool,
+    names: tuple[str, ...],
+    networks: tuple[str, ...],
+    constrain_root: bool | None,
+) -> int:
+    """Create the new CA and distribute its root certificate.
+
+    The current CA keeps issuing certificates until `ca rollover finish`. To permit more names under
+    the same root, use `ca reissue` instead. If the root is constrained, add them here, finish the
+    rollover, and then run `ca reissue` with the same options to add them to the policy.
+
+    The old root cross-signs the new one. Where the passphrase does not open the root key (see
+    `ca show`), that also needs the recovery kit.
+    """
+    if kit_file and without_kit:
+        raise click.UsageError("--kit-file and --without-kit cannot be used together")
+    secret = (
+        read_secret_from_file_or_stdin(passphrase_file)
+        if passphrase_file
+        else ask_secret(ctx, "CA passphrase", "--passphrase-file")
+    )
+    kit = root_key.read_kit(ctx, kit_file) if kit_file else ""
+    api = ctx.create_api_client(START_TIMEOUT_MS)
+    may_prompt = not (kit_file or without_kit or passphrase_file)
+    if may_prompt and root_key.needs_kit(ctx) and api.call(GetRollover()).phase == "none":
+        # The kit is optional, because a rollover is also the way out for an owner who has lost it.
+        ctx.screen.print_note("cross-signing needs the recovery kit; --without-kit skips it")
+        kit = root_key.read_kit(ctx, None)
+    request = StartRollover(
+        secret.encode(),
+        names=names,
+        networks=networks,
+        constrain_root=constrain_root,
+        kit=kit,
+        without_kit=without_kit,
+    )
+    can_cross_sign = True
+    with suppress(MeshError):  # the request reports a node that does not answer
+        can_cross_sign = bool(kit) or root_key.opens_with_passphrase(ctx)
+    # A pending CA may lack what the options ask for, so "already started" is an error.
+    has_options = names or networks or kit or constrain_root is not None
+    started = api.call(request) if has_options else ctx.unless_done(lambda: api.call(request))
+    if started and not can_cross_sign:
+        ctx.screen.warn(
+            ProblemCode.CA_NOT_CROSS_SIGNED,
+            "the new root is not cross-signed, so clients that trust only the old root will reject "
+            "services after `finish`; to start over with --kit-file, or where the root key is: "
+            "certmesh ca rollover abort",
+        )
+    return _print_rollover_status(ctx, started or api.call(GetRollover()), changed=bool(started))
+
+
+@rollover.command()
+@click.option(
+    "--wait",
+    type=DURATION,
+    help="Wait this long for blocking hosts or, after `finish`, for the old CA to be retired.",
+)
+@pass_session
+def status(ctx: CLIContext, *, wait: Duration | None) -> int:
+    """Show rollover progress and which hosts block it.
+
+    Exits with status 3 if a host blocks the next step, or 8 if --wait times out.
+    """
+    api = ctx.create_api_client(STEP_TIMEOUT_MS)
+
+    def is_complete() -> bool | None:
+        view = api.call(GetRollover())
+        return None if _is_rollover_blocked(view) or view.phase == "switched" else True
+
+    timed_out = wait is not None and not poll_until_result_or_timeout(is_complete, wait.ms)
+    view = api.call(GetRollover())
+    _print_rollover_status(ctx, view)
+    if timed_out:
+        return Exit.WAITING
+    return Exit.ATTENTION if _is_rollover_blocked(view) else Exit.OK
+
+
+def _is_rollover_blocked(view: RolloverView) -> bool:
+    return bool(view.lacking or view.standbys_lacking or view.ssh_away)
+
+
+@rollover.command()
+@click.option("--dry-run", is_flag=True, help="Show what would happen without changing anything.")
+@click.option(
+    "--force", is_flag=True, help="Do not wait for offline SSH hosts; new certificates fail there."
+)
+@pass_session
+def finish(ctx: CLIContext, *, dry_run: bool, force: bool) -> int:
+    """Start issuing certificates from the new CA.
+
+    All hosts renew. The old root is removed once no host needs it.
+    """
+    api = ctx.create_api_client(STEP_TIMEOUT_MS)
+    if not dry_run:
+        if ctx.is_interactive and not ctx.yes and (cut_off := api.call(GetRollover()).cut_off):
+            ctx.screen.print_note(cut_off)
+        ctx.confirm(
+            "Switch to the new CA? All hosts will renew now, and unused invites will be revoked."
+        )
+    result = ctx.unless_done(lambda: api.call(FinishRollover(dry_run=dry_run, force=force)))
+    _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
+    if result is None:
+        return Exit.OK
+    if dry_run:
+        advice = "copy a new one to a safe place afterward"
+    elif ctx.settings.backup.every.ms:
+        advice = "the CA hosts are creating new backups; copy one to a safe place"
+    else:
+        advice = "create a new one: certmesh backup create"
+    ctx.screen.print_note(
+        f"earlier backups restore the old CA, which will no longer be trusted; {advice}"
+    )
+    ctx.screen.print_note(
+        "ACME accounts carry over; if an EAB key may have been copied, check certmesh device show "
+        "DEVICE, and revoke unknown accounts: certmesh device revoke DEVICE --account ID"
+    )
+    return Exit.OK
+
+
+@rollover.command()
+@pass_session
+def abort(ctx: CLIContext) -> int:
+    """Cancel the rollover and destroy the new CA's keys.
+
+    This is possible only before `ca rollover finish`.
+    """
+    ctx.confirm("Cancel the rollover and destroy the new CA's keys?")
+    api = ctx.create_api_client(STEP_TIMEOUT_MS)
+    result = ctx.unless_done(lambda: api.call(AbortRollover()))
+    if result and not ctx.json:
+        ctx.screen.print_note(
+            "remove the canceled CA wherever you have installed it: its root from browsers and "
+            "other clients, and its SSH keys from machines without a node"
+        )
+    return _print_rollover_status(ctx, result or api.call(GetRollover()), changed=bool(result))
+
+
+def _print_rollover_status(ctx: CLIContext, view: RolloverView, *, changed: bool = False) -> int:
+    if ctx.json:
+        ctx.screen.print_json("ca-rollover", to_json_value(view) | {"changed": changed})
+    else:
+        ctx.screen.print_label_value_pairs(_build_rollover_summary_rows(view))
+    return Exit.OK
+
+
+def _build_rollover_summary_rows(view: RolloverView) -> list[tuple[str, str]]:
+    rows = [
+        ("phase", f"{view.phase}: {PHASE_DESCRIPTIONS[view.phase]}"),
+        ("sha256", group_digits(view.pin)),
+    ]
+    if view.phase == "none":
+        return rows
+    if view.phase == "trusting":
+        rows.append(("next", group_digits(view.next_pin)))
+    if view.started_at is not None:
+        rows.append(("started", format_date(view.started_at)))
+    progress = "trust the new root" if view.phase == "trusting" else "have switched to the new CA"
+    rows.append(("hosts", f"{view.trusting} of {view.members} {progress}"))
+    for label, hosts in (
+        ("waiting for", view.lacking),
+        ("offline", view.away),
+        ("SSH offline", view.ssh_away),
+        ("standbys", view.standbys_lacking),
+    ):
+        if hosts:
+            rows.append((label, abbreviate_list(hosts, MAX_HOSTS_SHOWN)))
+    if view.outside:
+        rows.append(("elsewhere", view.outside))
+    if view.cut_off:
+        rows.append(("warning", view.cut_off))
+    if view.ssh:
+        rows.append(("SSH", view.ssh))
+    return [*rows, ("", view.detail)] if view.detail else rows

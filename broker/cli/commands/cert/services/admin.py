@@ -1,0 +1,267 @@
+"""The `certmesh cert` commands that list, show, grant and revoke the services of any host."""
+
+from typing import Any, get_args
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.api import service_grants
+from broker.cli.api.client import APIClient
+from broker.cli.commands.cert.services import certs, saved_options, site_rows
+from broker.cli.commands.device.output import print_step_after_grant
+from broker.cli.context import CLIContext
+from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
+from broker.cli.revocation import enforcement
+from broker.cli.revocation import options as revoking
+from broker.cli.terminal.json_output import to_json_value
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.sites import Site
+from broker.common.display import vocabulary, wildcards
+from broker.common.display.formatting import format_rfc3339
+from broker.common.duration import Duration, format_due_in, format_duration_floor
+from broker.common.errors import ConflictError, NotFoundError
+from broker.common.runtime.exit_codes import Exit
+from broker.common.text import abbreviate_list
+from broker.wire import guests as wire
+from broker.wire.deployments import Deployment
+from broker.wire.problems import ProblemCode
+
+
+def _fetch_rows(api: APIClient) -> list[dict[str, Any]]:
+    """Join the grants with the hosts' reports. A service may have only one of the two."""
+    grants = {
+        (wire.get_service_name(one.label), one.owner): one
+        for one in service_grants.list_guests(api)
+        if one.owner
+    }
+    deployed = {(one.name, one.host): one for one in service_grants.list_deployed(api)}
+    rows = []
+    for name, host in sorted({*grants, *deployed}):
+        entry = deployed.get((name, host)) or Deployment(host, "service", name, "unknown")
+        granted = grants.get((name, host))
+        not_after = entry.not_after or (granted.not_after if granted else None)
+        rows.append(
+            {
+                "service": name,
+                "host": host,
+                "state": entry.state,
+                "names": list(granted.names) if granted else [],
+                "not_after": None if not_after is None else format_rfc3339(not_after),
+                "ends_in": format_due_in(not_after, wall_clock_s()),
+                "files": entry.place,
+                "trouble": entry.warning,
+            }
+        )
+    return rows
+
+
+def _report_troubles(ctx: CLIContext, rows: list[dict[str, Any]]) -> int:
+    troubled = [row for row in rows if row["trouble"]]
+    for row in troubled:
+        ctx.screen.report(ProblemCode.SERVICE_PROBLEM, row["trouble"], row["service"])
+    return Exit.ATTENTION if troubled else Exit.OK
+
+
+def print_all(ctx: CLIContext) -> int:
+    """List the services of all hosts, and return 3 if any needs attention."""
+    rows = _fetch_rows(ctx.create_api_client())
+    if ctx.json:
+        ctx.screen.print_json_at_end("cert-list-services", {"services": rows})
+    elif not rows:
+        ctx.screen.print_note("no services; to add one: certmesh cert add SERVICE")
+    else:
+        ctx.screen.print_table(
+            ("SERVICE", "HOST", "EXPIRES IN", "STATE", "NAMES"),
+            [
+                (
+                    *(row["service"], row["host"], row["ends_in"]),
+                    vocabulary.format_deployment(row["state"]),
+                    ", ".join(row["names"]) or "-",
+                )
+                for row in rows
+            ],
+        )
+    return _report_troubles(ctx, rows)
+
+
+def _find_row(
+    ctx: CLIContext, api: APIClient, target: str
+) -> tuple[dict[str, Any], list[Site] | None]:
+    """Find `SERVICE` or `SERVICE@HOST`. This host's own comes first, and needs no CA.
+
+    Also return its sites, which only its own host knows.
+    """
+    name, _, host = target.partition("@")
+    local = certs.ServiceFiles.open(ctx, api)
+    if host in {"", local.host} and name in local.list_labels():
+        (row,) = certs.build_rows(ctx, local, [name])
+        sites = site_rows.list_for_service(ctx.paths, ctx.settings, local.directory / name)
+        if config := replace(local, label=name).read_config():
+            config = saved_options.read_from_root(ctx, config) or config
+            names = row["names"] or config.names
+            row["add_command"] = saved_options.format_add_command(ctx, config, names)
+        return {key: row[key] for key in row if key != "served"} | {"host": local.host}, sites
+    rows = [r for r in _fetch_rows(api) if r["service"] == name and host in {"", r["host"]}]
+    if not rows:
+        raise _build_not_found_error(ctx, target)
+    if len(rows) > 1:
+        choices = abbreviate_list([f"{name}@{row['host']}" for row in rows])
+        raise ConflictError(f"several hosts have a service {name}", hint=f"choose from {choices}")
+    return rows[0], None
+
+
+def _build_not_found_error(ctx: CLIContext, target: str) -> NotFoundError:
+    hint = ctx.format_command("cert list --services")
+    return NotFoundError(f"there is no service {target[:80]!r}", hint=hint)
+
+
+def show(ctx: CLIContext, target: str) -> int:
+    row, sites = _find_row(ctx, ctx.create_api_client(), target.lower())
+    now = wall_clock_s()
+    if ctx.json:
+        if sites is not None:
+            row["sites"] = [site_rows.to_json(site, now) for site in sites]
+        ctx.screen.print_json_at_end("cert-show-service", row)
+    else:
+        shown = [site for site in sites or () if ctx.verbose or site_rows.is_worth_showing(site)]
+        ctx.screen.print_label_value_pairs(
+            [
+                ("service", row["service"]),
+                ("host", row["host"]),
+                ("state", vocabulary.format_deployment(row["state"])),
+                ("names", ", ".join(row["names"]) or "-"),
+                ("valid until", row["not_after"] or "-"),
+                ("files", row["files"] or "-"),
+                *([("command", row["add_command"])] if "add_command" in row else ()),
+                *(site_rows.to_row(site, now) for site in shown),
+                *([("last request", row["refusal"])] if row.get("refusal") else ()),
+            ]
+        )
+    status = _report_troubles(ctx, [row])
+    return Exit.ATTENTION if row.get("refusal") and not row["not_after"] else status
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.argument("label", metavar="SERVICE[@HOST]")
+@click.option("--to", "host", default="", metavar="HOST", help="Another way to give the HOST.")
+@click.option("--name", "names", multiple=True, metavar="NAME", help="Name to add. Repeatable.")
+@click.option(
+    "--remove-name",
+    "removed",
+    multiple=True,
+    metavar="NAME",
+    help="Take this name away, and revoke the certificates that have it. Repeatable.",
+)
+@click.option(
+    "--use", type=click.Choice(get_args(wire.GuestUse)), help="Certificate usage (default: server)."
+)
+@click.option("--lifetime", type=DURATION, help="Use this lifetime, whatever the policy says.")
+@click.option("--follow-policy", is_flag=True, help="Use the policy's lifetime, as by default.")
+@share_option
+@pass_session
+def grant(  # noqa: PLR0913 (one parameter per option)
+    ctx: CLIContext,
+    *,
+    label: str,
+    host: str,
+    names: tuple[str, ...],
+    removed: tuple[str, ...],
+    use: wire.GuestUse | None,
+    lifetime: Duration | None,
+    follow_policy: bool,
+    share: bool,
+) -> None:
+    """Grant or change the names and lifetime of a service.
+
+    Run this on the primary or a standby. `cert add` on HOST then needs no approval for these names.
+    """
+    label, host = _split_target(label, host)
+    certs.check_label(label)
+    if lifetime and follow_policy:
+        raise click.UsageError("give either --lifetime or --follow-policy, not both")
+    api, lifetime_s = ctx.create_api_client(), lifetime.s if lifetime else 0
+    request = wire.AuthorizeServiceCertificate(
+        label, names, use, host, lifetime_s=lifetime_s, share=share, follow_policy=follow_policy
+    )
+    target, before = f"{label}@{host}", None
+    if existing := service_grants.find(api, label, host):
+        before, request = api.call(wire.GetGuest(existing.label)), replace(request, names=())
+        if (names or removed) and use in {None, existing.use}:  # the CA refuses another use below
+            _change_names(ctx, wire.ChangeGuestNames(target, names, removed, share=share))
+    elif removed:
+        raise _build_not_found_error(ctx, target)
+    view = api.call(request)
+    if follow_policy and not view.follows_policy:
+        raise ConflictError(
+            f"{target} has a fixed lifetime, because the primary is too old for --follow-policy",
+            hint="upgrade the primary, and repeat this command",
+        )
+    ctx.screen.report_all(wildcards.list_problems(view.guest.names))
+    if ctx.json:
+        ctx.screen.print_json("cert-grant", to_json_value(view) | {"changed": view != before})
+        return
+    source = ", as in the policy" if view.follows_policy else ""
+    ctx.screen.line(f"service {label} on {host} may use {', '.join(view.guest.names)}")
+    ctx.screen.line(f"its certificates last {format_duration_floor(view.guest.lifetime_s)}{source}")
+    if not view.certificates:
+        print_step_after_grant(ctx, label, host)
+    elif view != before:
+        ctx.screen.print_note(f"to apply this now, on {host}: certmesh cert renew {label}")
+
+
+def _split_target(target: str, to: str) -> tuple[str, str]:
+    """Return the service and its host, which follows an `@` or is the value of `--to`."""
+    label, _, host = target.partition("@")
+    if not (host or to):
+        raise click.UsageError(f"name the host that runs the service: {label}@HOST")
+    if host and to and host.lower() != to.lower():
+        raise click.UsageError(f"{target} and --to {to} name different hosts; give only one")
+    return label, host.lower() or to
+
+
+def _change_names(ctx: CLIContext, request: wire.ChangeGuestNames) -> None:
+    if request.remove:
+        names = ", ".join(request.remove)
+        ctx.confirm(f"Revoke the certificates of {request.label} that have {names}?")
+    api = ctx.create_api_client()
+    try:
+        service_grants.call_with_label(
+            api, request.label, lambda label: api.call(replace(request, label=label))
+        )
+    except ConflictError as error:
+        if not error.already:
+            raise
+
+
+def revoke(
+    ctx: CLIContext,
+    target: str,
+    reason: str,
+    *,
+    compromised: bool,
+    dry_run: bool,
+    wait: Duration | None,
+) -> int:
+    """End the grant of `SERVICE@HOST`, and revoke its certificates. The host may be offline."""
+    api, (name, _, host) = ctx.create_api_client(), target.partition("@")
+    view = service_grants.call_with_label(api, target, lambda label: api.call(wire.GetGuest(label)))
+    subject = f"the service {name} on {host} ({', '.join(view.guest.names)})"
+    payload = {"service": name, "host": host}
+    if dry_run:
+        is_done = view.guest.state == "revoked" and not compromised
+        text = revoking.describe_plan(subject, is_done=is_done)
+        return revoking.finish_dry_run(ctx, text, "cert-revoke-service", payload)
+    ctx.confirm(f"Revoke {subject} and free its names?", "nothing was revoked")
+
+    def send(label: str) -> object:
+        return api.call(wire.RevokeGuest(label, reason, compromised=compromised))
+
+    changed = ctx.unless_done(lambda: service_grants.call_with_label(api, target, send)) is not None
+    if changed and not ctx.json:
+        ctx.screen.line(f"revoked {subject}")
+        ctx.screen.print_note(f"to delete its key, on {host}: certmesh cert remove {name}")
+    enforcement.note_lost_certificates(ctx, view.restored_at)
+    report = enforcement.Report(ctx, revoking.get_wait_ms(wait)).finish(["proxies"])
+    if ctx.json:
+        ctx.screen.print_json("cert-revoke-service", {**payload, "changed": changed} | report)
+    return revoking.get_exit_status(report, ["proxies"], wait)

@@ -1,0 +1,360 @@
+"""`certmesh cert list|renew` for this host's service certificates, and their files."""
+
+import os
+import secrets
+import shutil
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Any, Self
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from broker.cli.api import service_grants
+from broker.cli.api.client import APIClient
+from broker.cli.context import CLIContext
+from broker.cli.node.certificates import LeafSummary, read_leaf_summary, read_leaf_use
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import (
+    ServiceCertificateConfig,
+    ServiceStatus,
+    read_config,
+    read_status,
+)
+from broker.common.display import vocabulary
+from broker.common.display.formatting import format_rfc3339, short_serial
+from broker.common.duration import format_due_in
+from broker.common.errors import (
+    ConflictError,
+    MalformedMessageError,
+    MeshError,
+    NotFoundError,
+    RenewalFailedError,
+)
+from broker.common.host import service_files
+from broker.common.runtime import locks
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.files import ensure_private_directory, write_atomic_keep_group_read
+from broker.wire.console_api import CertificateView
+from broker.wire.deployments import judge_report
+from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
+
+REQUEST_TIMEOUT_MS = 30_000
+"""The node looks at its service certificates every few seconds."""
+APPROVAL_TIMEOUT_MS = 900_000
+"""How long a person at a terminal waits for an operator."""
+DECISION_WAIT_MS = 3_000
+"""The node learns within this time that a recent request was approved or denied."""
+
+
+class ServiceFiles(msgspec.Struct, frozen=True):
+    """The node's files for the service `label`, which need not exist yet."""
+
+    host: str
+    directory: Path
+    label: str
+
+    @classmethod
+    def open(cls, ctx: CLIContext, api: APIClient, label: str = "") -> Self:
+        """Locate the files of a running node."""
+        host = api.get("/v1/certificate", CertificateView).host
+        return cls(host, service_files.find_directory(ctx.paths, host), label)
+
+    @property
+    def path(self) -> Path:
+        """The directory with the service's certificate versions."""
+        return self.directory / self.label
+
+    @property
+    def config_file(self) -> Path:
+        return self.directory / f"{self.label}.json"
+
+    def list_labels(self) -> list[str]:
+        return sorted(f.stem for f in self.directory.glob("*.json") if is_dns_name(f.stem))
+
+    def read_config(self) -> ServiceCertificateConfig | None:
+        return read_config(self.directory, self.label)
+
+    def read_status(self) -> ServiceStatus:
+        return read_status(self.directory, self.label)
+
+    def read_leaf(self) -> LeafSummary | None:
+        try:
+            return read_leaf_summary(self.path / "live" / "cert.pem")
+        except (MalformedMessageError, FileNotFoundError):
+            return None
+
+    def read_use(self) -> str:
+        """Return whether the live certificate is for a `server` or a `client`, or "" if unknown."""
+        return read_leaf_use(self.path / "live" / "cert.pem")
+
+    def submit(self, config: ServiceCertificateConfig) -> ServiceCertificateConfig:
+        """Save a configuration as a new request to the node, and return it with its ID."""
+        config = replace(config, request_id=secrets.token_hex(8))
+        _ensure_directory(self.directory)
+        _ensure_directory(self.path)
+        self.save(config)
+        return config
+
+    def save(self, config: ServiceCertificateConfig) -> None:
+        write_atomic_keep_group_read(self.config_file, msgspec.json.encode(config))
+
+    def delete(self, ctx: CLIContext, *, keep_files: bool) -> str:
+        """Undo `cert add` on this host. Return the directory whose copies were deleted, or ""."""
+        from broker.cli.commands.cert.services import destination  # noqa: PLC0415 (`cert list` is faster without)
+        from broker.cli.service import polkit  # noqa: PLC0415
+
+        config, status = self.read_config(), self.read_status()
+        if config and status.is_withdrawn and not _is_empty(config.place):
+            keep_files = True  # it never had copies, so these are someone else's
+        # A renewal in progress would write a new key after the old one is gone.
+        with locks.lock_directory(self.directory, blocking=True) if config else nullcontext():
+            emptied = destination.undo(ctx, self.label, config, keep=keep_files)
+            if config is not None and config.command:
+                polkit.remove_polkit_rule_for_hook(ctx.home, self.label)
+            self.config_file.unlink(missing_ok=True)
+            shutil.rmtree(self.path, ignore_errors=True)
+        if status.wants_names or status.is_refused:
+            self._cancel_requests(ctx, is_pending=status.awaits_approval)
+        return emptied
+
+    def _cancel_requests(self, ctx: CLIContext, *, is_pending: bool) -> None:
+        try:
+            service_grants.cancel_requests(ctx.create_api_client(), self.label)
+        except MeshError as error:
+            if is_pending:
+                ctx.screen.warn(
+                    ProblemCode.SERVICE_PROBLEM,
+                    f"its request for names is still pending ({error.detail}); run on the "
+                    f"primary: certmesh approval deny {self.label}",
+                    self.label,
+                )
+
+    def release(self, ctx: CLIContext, names: tuple[str, ...] = ()) -> bool:
+        """Give up these names, or the whole grant. Return whether this host had them."""
+        report = self.read_status().report
+        serial = report.serial if (report.not_after or 0) > wall_clock_s() else ""
+        reply = service_grants.release(ctx.create_api_client(), self.label, names, serial)
+        if reply.is_serial_unknown:
+            ctx.screen.warn(
+                ProblemCode.SERVICE_PROBLEM,
+                "the certificate in use stays valid, because the CA lost it in a restore or a "
+                f"failover; run on the primary: certmesh cert revoke {serial}",
+                self.label,
+            )
+        return reply.changed
+
+    def wait(self, ctx: CLIContext, config: ServiceCertificateConfig) -> ServiceStatus | None:
+        """Wait for the node to carry out a request. Return None if it has not answered in time."""
+
+        def read_answer(*, approved: bool) -> ServiceStatus | None:
+            status = self.read_status()
+            is_answer = status.request_id == config.request_id and not status.is_probing
+            return status if is_answer and not (approved and status.awaits_approval) else None
+
+        timeout_ms = REQUEST_TIMEOUT_MS + (config.probe_wait_ms if config.probes else 0)
+        # A rollback reloads the service a second time.
+        timeout_ms += (
+            2 * config.hook_timeout_ms * (bool(config.command) + config.destination.has_reload)
+        )
+        status = poll_until_result_or_timeout(
+            lambda: read_answer(approved=False), ctx.get_timeout_ms_or_default(timeout_ms)
+        )
+        if status is None or not status.awaits_approval:
+            return status
+        if not ctx.json:
+            ctx.screen.print_note(status.report.detail)
+            ctx.screen.print_note("waiting; if you press Ctrl-C, the request stays open")
+        timeout_ms = APPROVAL_TIMEOUT_MS if ctx.is_interactive else timeout_ms
+        return (
+            poll_until_result_or_timeout(
+                lambda: read_answer(approved=True), ctx.get_timeout_ms_or_default(timeout_ms)
+            )
+            or status
+        )
+
+
+def check_label(label: str) -> None:
+    """Raise a usage error unless `label` can name a service's files."""
+    if not is_dns_name(label):
+        raise click.UsageError("SERVICE must be a short name made of letters, digits and hyphens")
+    if label.endswith(".json"):
+        raise click.UsageError(f"SERVICE must not end in .json: {label}")
+
+
+def _is_empty(place: str) -> bool:
+    """Return whether `place` is a readable directory with nothing in it."""
+    with run_as_root_if_started_as_root(), suppress(OSError):
+        return bool(place) and not any(Path(place).iterdir())
+    return False
+
+
+def _ensure_directory(directory: Path) -> None:
+    """Create a private directory, owned like its parent if the caller is root.
+
+    The parent directory's owner is the user that runs renewals.
+    """
+    if directory.is_dir():
+        return
+    ensure_private_directory(directory)
+    if os.geteuid() == 0:
+        parent_stat = directory.parent.stat()
+        os.chown(directory, parent_stat.st_uid, parent_stat.st_gid, follow_symlinks=False)
+
+
+def build_incomplete_error(
+    ctx: CLIContext, summary: str, status: ServiceStatus | None
+) -> ConflictError:
+    """Build the error for a request that failed or timed out."""
+    detail = (status and status.report.detail) or "no response from the node yet"
+    if status is not None and status.awaits_approval:
+        hint = "after the approval, this host finishes by itself; check with"
+    elif status is not None and status.is_paused:
+        hint = "find the cause in the service's log, fix it and repeat this command; check with"
+    else:
+        hint = "this host keeps retrying; check progress with"
+    if status is not None and status.hint:
+        detail, hint = detail.removesuffix(f" ({status.hint})"), f"{status.hint}; {hint}"
+    return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
+
+
+def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> int:
+    """Renew and deploy one service's certificate."""
+    service = ServiceFiles.open(ctx, ctx.create_api_client(), label)
+    if not is_dns_name(label) or (config := service.read_config()) is None:
+        raise NotFoundError(
+            f"this host has no certificate for a service {label!r}",
+            hint=f"see {ctx.format_command('cert list')}; for the host certificate, omit the name",
+        )
+    earlier = service.read_status()
+    if earlier.is_withdrawn:
+        raise NotFoundError(
+            f"{label} was not added: {earlier.report.detail}",
+            hint=f"fix that, and run the line from {ctx.format_command(f'cert show {label}')}",
+        )
+    before = after = earlier.report
+    if not dry_run:
+        names = config.names if earlier.wants_names else ()
+        config = service.submit(replace(config, renew=True, names=names))
+    if wait and not dry_run:
+        status = service.wait(ctx, config)
+        after = status.report if status else before
+        if after.serial == before.serial or after.state not in {"served", "installed", "stale"}:
+            error = build_incomplete_error(ctx, f"{label} was not renewed", status)
+            raise RenewalFailedError(error.detail, hint=error.hint)
+    if ctx.json:
+        payload = {"host": service.host, "service": label, "dry_run": dry_run}
+        payload |= {"before": before.serial, "after": after.serial}
+        ctx.screen.print_json_at_end(
+            "cert-renew", payload | {"renewed": after.serial != before.serial}
+        )
+    elif dry_run:
+        ctx.screen.line(f"would renew {label} ({short_serial(before.serial)})")
+    elif wait:
+        serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
+        ctx.screen.line(f"{label} renewed: {serials}, {judge_report(after)}")
+    else:
+        ctx.screen.line(f"requested renewal of {label}")
+    if after is not before and after.detail:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, after.detail, label)
+        return Exit.ATTENTION
+    return Exit.OK
+
+
+def print_service_certificates(ctx: CLIContext) -> int:
+    """List the service certificates on this host, and return 3 if any of them needs attention."""
+    services = ServiceFiles.open(ctx, ctx.create_api_client())
+    is_decided = _wait_for_decisions(services)
+    rows = build_rows(ctx, services, services.list_labels())
+    added = [row for row in rows if row["names"] or not row["refusal"]]
+    if ctx.json:
+        ctx.screen.print_json_at_end("cert-list", {"services": rows})
+    elif not added:
+        ctx.screen.print_note("no service certificates; to add one: certmesh cert add SERVICE")
+    else:
+        ctx.screen.print_table(
+            ("SERVICE", "EXPIRES IN", "STATE", "NAMES", "FILES"),
+            [
+                (
+                    r["service"],
+                    r["ends_in"],
+                    vocabulary.format_deployment(r["state"]),
+                    ", ".join(r["names"]) or "-",
+                    r["files"],
+                )
+                for r in added
+            ],
+        )
+    for row in rows:
+        if row["refusal"] and not ctx.json:
+            outcome = "keeps its names" if row in added else "was not added"
+            ctx.screen.print_note(f"{row['service']} {outcome}: {row['refusal']}")
+        if row["trouble"]:
+            ctx.screen.report(
+                ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]
+            )
+    if not is_decided and not ctx.json:
+        ctx.screen.print_note("if you have just approved it, this host finishes at its next check")
+    return Exit.ATTENTION if any(row["trouble"] for row in rows) else Exit.OK
+
+
+def _wait_for_decisions(services: ServiceFiles) -> bool:
+    """Let the node ask once more about pending requests, and return whether none is left."""
+    listed = [replace(services, label=label) for label in services.list_labels()]
+
+    def poll() -> bool | None:
+        return None if any(one.read_status().awaits_approval for one in listed) else True
+
+    return bool(poll_until_result_or_timeout(poll, DECISION_WAIT_MS))
+
+
+def build_rows(ctx: CLIContext, services: ServiceFiles, labels: list[str]) -> list[dict[str, Any]]:
+    """Describe services of this host. Their files are the freshest, but show no revocation."""
+    revoked = {}
+    with suppress(MeshError):
+        entries = service_grants.list_deployed(ctx.create_api_client(), services.host)
+        revoked = {one.serial: one.detail for one in entries if one.state == "revoked"}
+    return [_build_row(replace(services, label=label), revoked) for label in labels]
+
+
+def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]:
+    config, leaf, status = service.read_config(), service.read_leaf(), service.read_status()
+    report = status.report
+    if status.is_withdrawn:
+        status, report = replace(status, refusal=report.detail), replace(report, detail="")
+    if report.serial in revoked:
+        report = replace(report, verdict="revoked", detail=revoked[report.serial])
+    not_after = report.not_after or (leaf.not_after if leaf else None)
+    corrupt = (
+        f"{service.config_file} is corrupt; for the line that sets it up again, run "
+        f"certmesh cert edit {service.label}"
+    )
+    return {
+        "service": service.label,
+        "names": list(leaf.names) if leaf else [],
+        "not_after": None if not_after is None else format_rfc3339(not_after),
+        "ends_in": format_due_in(not_after, wall_clock_s()),
+        "files": (config and config.place) or str(service.path / "live"),
+        "trouble": report.detail if config else corrupt,
+        "served": report.state,
+        "state": "expired" if not_after and not_after <= wall_clock_s() else judge_report(report),
+        "refusal": status.refusal,
+    }
+
+
+def list_protected_sites(ctx: CLIContext, service: ServiceFiles) -> list[str]:
+    from broker.cli.commands.cert.services import protected_sites  # noqa: PLC0415 (`cert list` is faster without)
+
+    if not ctx.settings.check.sites:
+        return []
+    issued = []
+    for label in service.list_labels():
+        one = msgspec.structs.replace(service, label=label)
+        config, leaf = one.read_config(), one.read_leaf()
+        if config is not None and leaf is not None:
+            issued.append(protected_sites.Service(label, leaf.names, config.probes))
+    return protected_sites.list_own(ctx, service.label, issued)

@@ -1,0 +1,185 @@
+"""What a repeated `cert add` changes. An option that is left out usually changes too."""
+
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+from click.core import ParameterSource
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services.container import RESTART_WAIT
+from broker.cli.context import CLIContext
+from broker.cli.node.certificates import LeafSummary
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.sites import Site
+from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
+from broker.wire.problems import ProblemCode
+from broker.wire.replacement import REQUIRED_SITES_MAX
+
+
+def require_still_deployed(
+    config: ServiceCertificateConfig,
+    previous: ServiceCertificateConfig | None,
+    leaf: LeafSummary | None,
+    removed: Sequence[str],
+) -> None:
+    """Raise a usage error if a certificate with other names would not reach the service.
+
+    The options cannot be taken from `previous`, because the node can write that file.
+    """
+    if previous is None or leaf is None or not (previous.place or previous.has_reload):
+        return
+    is_ended = not (config.place or config.has_reload)
+    is_reduced = previous.place not in {"", config.place} or (
+        previous.has_reload and not config.has_reload
+    )
+    if (removed and is_reduced) or (is_ended and not set(config.names) <= set(leaf.names)):
+        raise click.UsageError(
+            f"with these options, the new certificate would not reach {config.label}; to change "
+            f"its names, use certmesh cert edit {config.label} with --add-name or --remove-name"
+        )
+
+
+def require_known_sites(
+    config: ServiceCertificateConfig,
+    previous: ServiceCertificateConfig | None,
+    leaf: LeafSummary | None,
+    recorded: Sequence[Site] = (),
+    removed: Sequence[str] = (),
+) -> None:
+    """Raise a usage error if an option of the CRL test names a site that it cannot apply to."""
+    names = (*config.names, *(leaf.names if leaf else ()))
+    if len(config.require_crl_test) > REQUIRED_SITES_MAX:
+        raise click.UsageError(
+            f"--require-crl-test takes at most {REQUIRED_SITES_MAX} sites; name a whole port"
+        )
+    kept = _list_sites(config.probes, [name for name in names if name not in removed])
+    _require_effective_resets(config, kept, recorded)
+    current = _list_choices(_list_sites(config.probes, names))
+    former = _list_choices([*_list_sites(previous.probes if previous else (), names), *recorded])
+    for option, given, sites in (
+        ("--require-crl-test", config.require_crl_test, current),
+        ("--reset-crl-test", config.reset_crl_test, current | former),
+    ):
+        if unknown := set(given) - sites:
+            advice = f"choose from {', '.join(sorted(sites))}" if sites else "it has no --probe"
+            raise click.UsageError(
+                f"{option}: {config.label} has no site {min(unknown)!r}; {advice}"
+            )
+
+
+def _require_effective_resets(
+    config: ServiceCertificateConfig, kept: Sequence[Site], recorded: Sequence[Site]
+) -> None:
+    """The worker resets first, so a requirement wins where both options mean a site."""
+    required = {site.label for site in kept if site.is_among(config.require_crl_test)}
+    for reset in config.reset_crl_test:
+        meant = {site.label for site in (*kept, *recorded) if site.is_among([reset])}
+        if meant and meant <= required:
+            raise click.UsageError(
+                f"--require-crl-test undoes --reset-crl-test {reset}; omit one, or require the "
+                "other sites as NAME:PORT"
+            )
+
+
+def _list_sites(targets: Sequence[str], names: Sequence[str]) -> list[Site]:
+    return [
+        Site(path.name, parse_tls_probe_target(target).port)
+        for target in targets
+        for path in list_client_paths(target, names)
+    ]
+
+
+def _list_choices(sites: Sequence[Site]) -> set[str]:
+    return {choice for site in sites for choice in (site.label, str(site.port))}
+
+
+def confirm_omissions(
+    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig
+) -> None:
+    """Ask before dropping an option that may just be forgotten. A script only gets the warning."""
+    defaults = ServiceCertificateConfig(config.label)
+    if previous.container and previous.restart:
+        defaults = replace(defaults, hook_timeout_ms=RESTART_WAIT.ms)
+        if previous.probes:
+            defaults = replace(defaults, probe_wait_ms=RESTART_WAIT.ms)
+    old, new, default = (_format_options(each, ()) for each in (previous, config, defaults))
+    given = list_given_options() | {"--name", "--require-crl-test"}  # these two persist
+    if given & {"--reload", "--restart"}:  # each replaces the other, and a container
+        given |= {"--reload", "--restart", "--container"}
+    if "--probe" in given and not config.probes:
+        given |= {"--probe-wait", "--probe-interval"}
+    lost = [
+        f"{key} {old[key]}"
+        for key in old
+        if key not in given and old[key] not in {new[key], default[key]}
+    ]
+    if lost:
+        text = f"{config.label} may stop working or go unchecked without: {'; '.join(lost)}"
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, text, config.label)
+        if ctx.is_interactive and not ctx.json:
+            ctx.confirm("Drop these options?")
+
+
+def list_given_options() -> set[str]:
+    context = click.get_current_context()
+    return {
+        parameter.opts[0] if isinstance(parameter, click.Option) else parameter.opts[0].upper()
+        for parameter in context.command.params
+        if context.get_parameter_source(name := parameter.name or "") is ParameterSource.COMMANDLINE
+        and context.params.get(name) != ()
+    }
+
+
+def keep_probes(
+    config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+) -> ServiceCertificateConfig:
+    """Go on probing a service whose deployment ends, so that its stale certificate is noticed."""
+    if previous is None or config.probes or config.place or config.has_reload or not previous.place:
+        return config
+    if "--probe" in list_given_options():  # as `none`
+        return config
+    return replace(config, probes=previous.probes, probe_interval_ms=previous.probe_interval_ms)
+
+
+def list_changes(
+    before: ServiceCertificateConfig,
+    after: ServiceCertificateConfig,
+    names_before: Sequence[str],
+    names_after: Sequence[str],
+) -> list[str]:
+    """Return one line for each option whose value differs."""
+    if not after.reset_crl_test:  # an omitted requirement persists
+        after = replace(after, require_crl_test=after.require_crl_test or before.require_crl_test)
+    old, new = _format_options(before, names_before), _format_options(after, names_after)
+    return [
+        f"{key}: {old[key] or 'none'} -> {new[key] or 'none'}"
+        for key in old
+        if old[key] != new[key]
+    ]
+
+
+def _format_options(config: ServiceCertificateConfig, names: Sequence[str]) -> dict[str, str]:
+    units, flag = ", ".join(config.destination.units), {True: "on", False: "off", None: "default"}
+    interval_ms = config.probe_interval_ms
+    return {
+        "--name": ", ".join(names),
+        "--to": config.place,
+        "--user": config.owner,
+        "--group-readable": flag[config.group_readable],
+        "--pkcs12": flag[config.pkcs12],
+        "--reload": "" if config.restart else units,
+        "--restart": units if config.restart else "",
+        "--crl-reload": flag[config.crl_reload],
+        "--key": config.key,
+        "--dns-common-name": flag[config.dns_common_name],
+        "--probe": ", ".join(config.probes),
+        "--probe-wait": f"{config.probe_wait_ms / 1000:g}s",
+        "--probe-interval": f"{interval_ms / 1000:g}s" if interval_ms else "default",
+        "--require-crl-test": ", ".join(config.require_crl_test),
+        "--hook-timeout": f"{config.hook_timeout_ms / 1000:g}s",
+        "--run-as": "root" if config.root_command and not config.container else config.run_as,
+        "--container": config.container and f"{Path(config.engine).name}:{config.container}",
+        "COMMAND": shlex.join(config.command or config.root_command),
+    }

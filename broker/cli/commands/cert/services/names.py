@@ -1,0 +1,103 @@
+"""The names of a `cert add`: ask for more, give some up, and take back a refused request."""
+
+import os
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services.certs import ServiceFiles, build_incomplete_error
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
+from broker.common.errors import ConflictError, ForbiddenError
+
+
+def request_more(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceCertificateConfig,
+    previous: ServiceCertificateConfig,
+    removed: tuple[str, ...],
+) -> tuple[ServiceStatus, tuple[str, ...]]:
+    """Obtain the names of `config` while the service keeps its `previous` options.
+
+    The options have to wait, because the node cannot undo what root sets up for them if a denial
+    comes after the command has exited. Return the status, and the names that remain to be removed.
+
+    Raises:
+        ConflictError: The names were refused, or have not been granted yet.
+    """
+    was_waiting = service.read_status().wants_names
+    request = service.submit(replace(previous, names=config.names, renew=False, names_only=True))
+    status, summary = service.wait(ctx, request), f"{config.label} was not changed"
+    if status and _is_cause(removed, status.refusal) and service.release(ctx, removed):
+        summary, removed = f"{config.label} only gave up {', '.join(removed)}", ()
+        request = service.submit(request)
+        status = service.wait(ctx, request)
+    if status and status.refusal:
+        service.submit(replace(request, names=previous.names if was_waiting else ()))
+        hint = "choose other names or have these granted; then repeat this command"
+        raise ConflictError(f"{summary}: {status.refusal}", hint=hint)
+    if status is None or status.wants_names:
+        error = build_incomplete_error(ctx, f"{config.label} lacks its new names", status)
+        if removed or config.options != previous.options:
+            hint = "once it has them, repeat this command to apply the other changes"
+            raise ConflictError(
+                error.detail, hint=f"{status.hint}; {hint}" if status and status.hint else hint
+            )
+        raise error
+    return status, removed
+
+
+def drop(
+    ctx: CLIContext, service: ServiceFiles, names: tuple[str, ...], status: ServiceStatus | None
+) -> bool:
+    """Give up names, and return whether the service needs a new certificate."""
+    if not _is_ready_to_drop(names, status):
+        ctx.screen.print_note("no name was removed; repeat this command once the rest succeeds")
+        return False
+    if not (changed := service.release(ctx, names)):
+        ctx.screen.print_note(f"{service.label} does not have {', '.join(names)}")
+    return changed
+
+
+def _is_ready_to_drop(names: tuple[str, ...], status: ServiceStatus | None) -> bool:
+    """Return whether the certificate, which dropping a name revokes, can then be replaced."""
+    if status is None or status.awaits_approval:
+        return False
+    report = status.report
+    return _is_cause(names, report.detail) if report.step == "issue" else report.state != "failed"
+
+
+def _is_cause(names: tuple[str, ...], refusal: str) -> bool:
+    """Return whether the CA objects to one of the names, such as an address that has moved."""
+    return any(repr(name) in refusal for name in names)
+
+
+def withdraw(
+    ctx: CLIContext, service: ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
+) -> ConflictError:
+    """Take back a new service whose names the CA has refused, and return the error."""
+    if (service.path / "live").is_symlink():  # the command was repairing its damaged files
+        service.save(replace(config, names=()))
+        summary = f"{config.label} was set up again, but keeps its names"
+    else:
+        service.delete(ctx, keep_files=_may_be_in_use(config))
+        summary = f"{config.label} was not added"
+    reason = status.report.detail.removesuffix(f" ({status.hint})")
+    hint = f"{status.hint or 'choose other names'}; then repeat this command"
+    return ConflictError(f"{summary}: {reason}", hint=hint)
+
+
+def clear_withdrawn(ctx: CLIContext, service: ServiceFiles, place: str) -> None:
+    """Undo an earlier `cert add` with this label or directory that was refused after it exited."""
+    for config in list_configs(service.directory, withdrawn=True):
+        if config.label == service.label or (place and config.place == place):
+            with suppress(ForbiddenError):  # what root has set up is unused, and can stay
+                replace(service, label=config.label).delete(ctx, keep_files=_may_be_in_use(config))
+
+
+def _may_be_in_use(config: ServiceCertificateConfig) -> bool:
+    """After `join --again`, a service that has no certificate still has its earlier copies."""
+    with run_as_root_if_started_as_root():
+        return not config.created or os.path.lexists(f"{config.place}/key.pem")

@@ -1,0 +1,245 @@
+"""What `certmesh cert add` prints once the node has deployed the certificate."""
+
+import shlex
+import sys
+from collections.abc import Iterable
+
+from broker.cli.commands.cert.services import certs, changes, destination, presets
+from broker.cli.context import CLIContext
+from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.service import unit_warnings
+from broker.common.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
+from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.common.runtime.exit_codes import Exit
+from broker.common.settings.probe_target import choose_server_name, parse_tls_probe_target
+from broker.wire.deployments import DeploymentReport
+from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
+
+
+def format_repeated_option(option: str, values: Iterable[str]) -> str:
+    return " ".join(f"{option} {shlex.quote(value)}" for value in values)
+
+
+def _format_edit(ctx: CLIContext, label: str, options: str) -> str:
+    return ctx.format_command(f"cert edit {label} {options}")
+
+
+def print_result(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    status: ServiceStatus,
+    leaf: LeafSummary,
+    *,
+    is_new: bool,
+    is_edit: bool,
+) -> None:
+    label, names, report = config.label, ", ".join(leaf.names), status.report
+    ctx.screen.line(
+        f"issued a certificate for {label}: {names}"
+        if is_new
+        else f"{label} keeps its certificate: {names}"
+    )
+    ctx.screen.line(f"the files are in {report.place}; this host renews them automatically")
+    if config.pkcs12:
+        ctx.screen.line(f"{KEYSTORE} has the alias {label}; its password is in {KEYSTORE_PASSWORD}")
+    if config.truststore:
+        ctx.screen.line(f"{TRUSTSTORE} has the mesh's root, and the same password")
+    elif config.pkcs12:
+        ctx.screen.print_note(
+            f"the existing {TRUSTSTORE} is not managed; to change that, delete it and run: "
+            f"{_format_edit(ctx, label, '--pkcs12')}"
+        )
+    for site in config.reset_crl_test:
+        what = site if ":" in site else f"every name on port {site}"
+        ctx.screen.print_note(
+            f"{what} may admit revoked clients without a warning, if its check is already off"
+        )
+    if config.restart and config.crl_reload is None:
+        ctx.screen.print_note(
+            "a revocation does not restart it; if it checks client certificates, run: "
+            f"{_format_edit(ctx, label, '--crl-reload')}"
+        )
+    if report.state == "served" and not report.fails_crl_test:
+        ctx.screen.line(f"verified at {', '.join(config.probes)}")
+        if remark := read_last_deployment_result(service.path).detail:
+            ctx.screen.print_note(remark)
+    elif config.destination.has_reload and not config.probes and not (is_edit or _is_probe_given()):
+        command = _format_edit(ctx, label, "--probe PORT")
+        ctx.screen.print_note(f"to check that the service really serves it: {command}")
+
+
+def print_names_without_site(
+    ctx: CLIContext,
+    preset: str | None,
+    report: DeploymentReport,
+    before: LeafSummary | None,
+    leaf: LeafSummary,
+) -> None:
+    """A server may present the certificate for a new name, and answer with an empty page."""
+    if preset is None or before is None or report.state != "served":
+        return
+    added = [name for name in leaf.names if name not in before.names]
+    with run_as_root_if_started_as_root():
+        names = presets.load()[preset].list_names_without_site(added)
+    if names:
+        ctx.screen.print_note(
+            f"no site of {preset} lists {', '.join(names)}; add that to the site's names, "
+            f"and reload {preset}"
+        )
+
+
+def _is_probe_given() -> bool:
+    return "--probe" in changes.list_given_options()  # also as `none`
+
+
+def warn_about_ineffective_options(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    names: tuple[str, ...],
+    leaf: LeafSummary,
+) -> None:
+    label, warnings = config.label, []
+    # The CA adds a DNS name to a certificate that would have only addresses.
+    has_dns_name = any(is_dns_name(name.removeprefix("*.")) for name in names)
+    kept = [n for n in leaf.names if n not in names and (has_dns_name or not is_dns_name(n))]
+    if names and kept:
+        command = _format_edit(ctx, label, format_repeated_option("--remove-name", kept))
+        warnings.append(
+            f"{label} keeps {', '.join(kept)}, because removing a name revokes the certificate in "
+            f"use; to do so, run: {command}"
+        )
+    if config.use and (use := service.read_use()) not in {"", config.use}:
+        warnings.append(
+            f"--use {config.use} has no effect, because {label} was granted as a {use}; add "
+            "another service for that use"
+        )
+    if config.run_as and not config.command:
+        warnings.append("--run-as has no effect without a COMMAND; --user sets the files' owner")
+    for warning in warnings:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, warning, label)
+
+
+def warn_about_copies(
+    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+) -> None:
+    if previous is not None and previous.place not in {"", config.place}:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"the copies in {previous.place}, including the key, are no longer renewed",
+            config.label,
+        )
+    elif previous is not None and previous.pkcs12 and not config.pkcs12:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_FILES_ABANDONED,
+            f"{config.place}/{KEYSTORE} is no longer renewed; if the service reads it, run: "
+            f"{_format_edit(ctx, config.label, '--pkcs12')}",
+            config.label,
+        )
+    if previous and previous.has_reload and not config.has_reload:
+        ctx.screen.print_note(f"nothing reloads {config.label} after a renewal any more")
+    if config.helper and config.group_readable and not config.owner:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_KEY_SHARED,
+            "the key is readable by the node's own group, which other services may share; to "
+            "give it to this service alone, run: "
+            f"{_format_edit(ctx, config.label, '--user USER')}",
+            config.label,
+        )
+
+
+def _warn_about_rsa_only_ciphers(
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig
+) -> None:
+    from broker.common.host.tls_probe import lacks_ecdsa_ciphers  # noqa: PLC0415 (`cert list` needs no TLS)
+
+    leaf = service.read_leaf()
+    for url in config.probes:
+        name = choose_server_name(url, leaf.names if leaf else ())
+        if lacks_ecdsa_ciphers(parse_tls_probe_target(url), name):
+            ctx.screen.warn(
+                ProblemCode.SERVICE_PROBLEM,
+                f"{url} serves this certificate only with TLS 1.3, because it allows no ECDSA "
+                "cipher suite; for older clients, run: "
+                f"{_format_edit(ctx, config.label, '--key rsa2048')}",
+                config.label,
+            )
+
+
+def print_next_steps(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    report: DeploymentReport,
+    preset: str | None,
+    instructions: presets.Instructions,
+) -> int:
+    """Say what keeps the service from using its certificate, and return the exit status."""
+    sys.stdout.flush()  # in a pipe, the result would come between the advice and its lines
+    for code, warning in unit_warnings.find(config):
+        ctx.screen.warn(code, warning, config.label)
+    if access_problem := destination.find_access_problem(config):
+        ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
+    if (result := read_last_deployment_result(service.path)).is_unverified:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, result.detail, config.label)
+    if report.state == "served" and not config.key.startswith("rsa"):
+        _warn_about_rsa_only_ciphers(ctx, service, config)
+    if preset and not presets.load()[preset].verified:
+        ctx.screen.print_note(f"the {preset} preset is untested; it follows that program's manual")
+    if config.container and instructions.settings:
+        ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, instructions.advice, config.label)
+        if not ctx.json:
+            ctx.screen.print_multiline(instructions.settings)
+            _print_reload_test(ctx, config)
+        return Exit.ATTENTION
+    needs_settings = (report.detail and not report.fails_crl_test) or result.is_unverified
+    if preset and needs_settings and not ctx.json:
+        _print_instructions(ctx, config, preset, report.detail, instructions)
+    elif report.detail:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+        _print_unit_steps(ctx, config, report)
+    return Exit.ATTENTION if report.detail or access_problem else Exit.OK
+
+
+def _print_unit_steps(
+    ctx: CLIContext, config: ServiceCertificateConfig, report: DeploymentReport
+) -> None:
+    """Say what a program without a preset needs, as far as that is the same for all."""
+    if ctx.json or not config.server or report.state == "served" or report.fails_crl_test:
+        return
+    files = KEYSTORE if config.pkcs12 else "fullchain.pem and key.pem"
+    ctx.screen.print_note(
+        f"If {config.unit} does not read {files} from {report.place} yet, set that in its "
+        "configuration, and restart it."
+    )
+    _print_reload_test(ctx, config)
+
+
+def _print_instructions(
+    ctx: CLIContext,
+    config: ServiceCertificateConfig,
+    preset: str,
+    problem: str,
+    instructions: presets.Instructions,
+) -> None:
+    lines = instructions.setup or instructions.site_lines + instructions.settings
+    if not problem:
+        ctx.screen.print_note(f"skip the following if {preset} already uses these files")
+    elif ctx.verbose or not instructions.setup:  # the cause may be a mistake in an earlier edit
+        ctx.screen.print_note(f"{preset} does not serve it yet: {problem}")
+    if ctx.verbose and instructions.reason:
+        ctx.screen.print_note(f"{instructions.reason}.")
+    ctx.screen.print_note(instructions.advice)
+    if lines:
+        ctx.screen.print_multiline(lines)
+        _print_reload_test(ctx, config)
+
+
+def _print_reload_test(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
+    """The user's own reload leads to `served`, but says nothing about the one at a renewal."""
+    sys.stdout.flush()
+    command = ctx.format_command(f"cert renew {config.label}")
+    ctx.screen.print_note(f"Finally, test that a renewal reaches the service: {command}")

@@ -1,0 +1,74 @@
+"""The sites in `check.sites` that belong to a service, and end with it."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from broker.cli.context import CLIContext
+from broker.cli.node.settings_change import change_settings
+from broker.common.display.proxy_configs import get_service_label
+from broker.common.errors import MeshError
+from broker.common.settings.probe_target import parse_tls_probe_target
+from broker.wire.problems import ProblemCode
+
+
+class Service(NamedTuple):
+    label: str
+    names: Sequence[str]
+    probes: Sequence[str]
+
+
+def list_own(ctx: CLIContext, label: str, services: Sequence[Service]) -> list[str]:
+    """Return the sites that use the files of the service `label`, and no other service's."""
+    return [
+        url
+        for url in ctx.settings.check.sites
+        if [one.label for one in services if _serves(one, url)] == [label]
+    ]
+
+
+def _serves(service: Service, url: str) -> bool:
+    site = parse_tls_probe_target(url)
+    if service.label == get_service_label(site.host, is_public=True):
+        return True
+    has_name = covers(service.names, site.host)
+    ports = {parse_tls_probe_target(probe).port for probe in service.probes}
+    # The configuration from `trust check` reads the files of the service with this label.
+    return has_name and (site.port in ports or service.label == get_service_label(site.host))
+
+
+def covers(names: Sequence[str], host: str) -> bool:
+    return host in names or f"*.{host.partition('.')[2]}" in names
+
+
+def is_removed(host: str, removed: Sequence[str], kept: Sequence[str]) -> bool:
+    """Return whether a site has lost the last name that covered it."""
+    return covers(removed, host) and not covers(kept, host)
+
+
+def list_removed(sites: Sequence[str], removed: Sequence[str], kept: Sequence[str]) -> list[str]:
+    return [url for url in sites if is_removed(parse_tls_probe_target(url).host, removed, kept)]
+
+
+def print_ended(ctx: CLIContext, shown: str) -> None:
+    ctx.screen.print_note(f"this host no longer tests that {shown} refuses revoked clients")
+
+
+def end(ctx: CLIContext, sites: list[str]) -> None:
+    """Stop testing these sites. The check stays on, because a proxy may still ask it."""
+    if not sites:
+        return
+    kept = [url for url in ctx.settings.check.sites if url not in sites]
+    shown = ", ".join(url.removeprefix("tcp://") for url in sites)
+    try:
+        change_settings(ctx, {"check.sites": kept or None})
+    except (MeshError, OSError) as error:
+        ctx.screen.warn(
+            ProblemCode.SERVICE_PROBLEM,
+            f"cannot stop testing {shown} ({error}); take it out of check.sites in "
+            f"{ctx.settings_file}, and run: {ctx.format_command('reload')}",
+        )
+        return
+    print_ended(ctx, shown)
+    if not kept and ctx.settings.listen.check:
+        command = ctx.format_command("trust check --disable")
+        ctx.screen.print_note(f"if no proxy asks the revocation check any more: {command}")

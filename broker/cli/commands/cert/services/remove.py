@@ -1,0 +1,195 @@
+"""`certmesh cert remove`: undo `cert add`, and optionally revoke the service."""
+
+from typing import Any
+
+import click
+
+from broker.cli.api import service_grants
+from broker.cli.commands.cert.services import destination, protected_sites
+from broker.cli.commands.cert.services.certs import ServiceFiles, list_protected_sites
+from broker.cli.context import CLIContext
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.revocation import enforcement
+from broker.cli.revocation import options as revoking
+from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.duration import Duration
+from broker.common.errors import NotFoundError, NotPrimaryError
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
+
+
+def _find_use(service: ServiceFiles, config: ServiceCertificateConfig) -> str:
+    from broker.cli.commands.cert.services import usage  # noqa: PLC0415 (`cert list` is faster without)
+
+    leaf = service.read_leaf()
+    name = next(filter(is_dns_name, leaf.names if leaf else ()), "")
+    return usage.find_use(config, service.path / "live" / "cert.pem", name)
+
+
+@click.command("remove", cls=CommandWithGlobalOptions)
+@click.argument("label", metavar="SERVICE")
+@click.option("--keep-files", is_flag=True, help="Keep the service's copies, including the key.")
+@click.option(
+    "--revoke", is_flag=True, help="Also revoke this host's certificates and free its names."
+)
+@revoking.DRY_RUN_OPTION
+@revoking.WAIT_OPTION
+@pass_session
+def remove(
+    ctx: CLIContext,
+    *,
+    label: str,
+    keep_files: bool,
+    revoke: bool,
+    dry_run: bool,
+    wait: Duration | None,
+) -> int:
+    """Stop renewing a service certificate, and undo what `cert add` set up.
+
+    This deletes the service's copies too if `cert add` created their directory, or had --for,
+    --reload, --container, --pkcs12 or a command for the root helper. First remove them from the
+    service's configuration: they stay if the service still seems to use them.
+
+    Its sites from `trust check` are no longer tested. A service with the same name on another host
+    is never affected.
+
+    --wait requires --revoke, and works only on the primary or a standby.
+    """
+    service = ServiceFiles.open(ctx, ctx.create_api_client(), label)
+    if not is_dns_name(label):
+        raise NotFoundError(
+            f"{label!r} is not a valid service name", hint=ctx.format_command("cert list")
+        )
+    if wait is not None:
+        _check_wait(ctx, service, revoke=revoke)
+    config = None if service.read_status().is_withdrawn else service.read_config()
+    existed = service.config_file.exists()
+    also = ""
+    if config and not keep_files and destination.has_own_files(config.destination):
+        if use := _find_use(service, config):
+            keep_files = True
+            ctx.screen.warn(
+                ProblemCode.SERVICE_FILES_ABANDONED,
+                f"the copies in {config.place} will stay, because {use}; delete them once the "
+                "service no longer needs them",
+                label,
+            )
+        else:
+            also = f", and its files in {config.place}, without which it may not start"
+    if dry_run:
+        return _preview(ctx, service, also, revoke=revoke)
+    if existed or revoke:
+        action = "Revoke the certificates and delete" if revoke else "Delete"
+        ctx.confirm(f"{action} the key of {label} on this host{also}?")
+    return _carry_out(ctx, service, config, wait, revoke=revoke, keep_files=keep_files)
+
+
+def _has_grant(ctx: CLIContext, service: ServiceFiles) -> bool:
+    return service_grants.find(ctx.create_api_client(), service.label, service.host) is not None
+
+
+def _check_wait(ctx: CLIContext, service: ServiceFiles, *, revoke: bool) -> None:
+    """Refuse a wait that could never succeed. Only key holders can read grants and reports."""
+    if not revoke:
+        raise click.UsageError("--wait requires --revoke")
+    try:
+        _has_grant(ctx, service)
+    except NotPrimaryError as error:
+        raise NotPrimaryError(
+            f"this host cannot see where a revocation is enforced ({error.detail}); "
+            "nothing was changed",
+            hint="repeat this without --wait; to wait, first run on the primary: "
+            f"certmesh cert revoke {service.label}@{service.host} --wait 1m",
+        ) from None
+
+
+def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool) -> int:
+    label, steps = service.label, []
+    revocation = f"revoke the service {label} on {service.host}"
+    try:
+        if revoke and _has_grant(ctx, service):
+            steps.append(revocation)
+    except NotPrimaryError:
+        steps.append(f"{revocation}, if the CA has granted it")
+    if sites := list_protected_sites(ctx, service):
+        steps.append(f"stop testing {', '.join(sites)}")
+    exists = service.config_file.exists()
+    if exists:
+        steps.append(f"delete the key of {label} on this host{also}")
+    text = "; ".join(f"would {step}" for step in steps)
+    return revoking.finish_dry_run(
+        ctx,
+        text or f"this host has no certificate for {label}; nothing would change",
+        "cert-remove",
+        {"service": label, "state": "present" if exists else "removed", "revoked": False},
+        would_change=bool(steps),
+    )
+
+
+def _carry_out(
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceCertificateConfig | None,
+    wait: Duration | None,
+    *,
+    revoke: bool,
+    keep_files: bool,
+) -> int:
+    label, existed = service.label, service.config_file.exists()
+    # If the CA cannot be reached, nothing is deleted.
+    revoked = revoke and service.release(ctx)
+    is_lost = ctx.screen.has_problem(ProblemCode.SERVICE_PROBLEM)  # the warning of `release`
+    was_issued = service.read_leaf() is not None
+    sites = list_protected_sites(ctx, service)
+    emptied = service.delete(ctx, keep_files=keep_files or not existed)
+    protected_sites.end(ctx, sites)
+    if not ctx.json:
+        _print_revocation(ctx, service, existed=existed, revoke=revoke, revoked=revoked)
+        if existed:
+            _print_removal(ctx, label, config, emptied, stays_valid=was_issued and not revoke)
+    payload: dict[str, Any] = {
+        "service": label,
+        "state": "removed",
+        "changed": existed or revoked,
+        "revoked": revoked,
+    }
+    status: int = Exit.OK
+    if wait is not None:
+        report = enforcement.Report(ctx, wait.ms, has_match=revoked and not is_lost)
+        payload |= report.finish(["proxies"])
+        status = Exit.ATTENTION if is_lost else revoking.get_exit_status(payload, ["proxies"], wait)
+    if ctx.json:
+        ctx.screen.print_json("cert-remove", payload)
+    return status
+
+
+def _print_revocation(
+    ctx: CLIContext, service: ServiceFiles, *, existed: bool, revoke: bool, revoked: bool
+) -> None:
+    label = service.label
+    if revoked:
+        ctx.screen.line(f"revoked the service {label} on {service.host}")
+    elif not existed:
+        ctx.screen.print_note(f"this host has no certificate for {label}; nothing was changed")
+    elif revoke:
+        ctx.screen.print_note(f"the CA has no grant of {label} to this host, so it revoked nothing")
+
+
+def _print_removal(
+    ctx: CLIContext,
+    label: str,
+    config: ServiceCertificateConfig | None,
+    emptied: str,
+    *,
+    stays_valid: bool,
+) -> None:
+    ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
+    if emptied:
+        ctx.screen.line(f"deleted its files in {emptied}")
+        ctx.screen.print_note("if the server's settings still name them, it will not restart")
+    elif config is not None and config.place:
+        ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
+    if stays_valid:
+        command = ctx.format_command(f"cert remove {label} --revoke")
+        ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")

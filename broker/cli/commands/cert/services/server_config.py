@@ -1,0 +1,105 @@
+"""Search the configuration of a web server or broker for what a sample would collide with.
+
+This matches text instead of parsing each program's syntax. A false match is harmless: `cert add`
+then prints the certificate settings instead of a whole sample.
+"""
+
+import glob
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+from broker.common.host import listeners
+from broker.common.settings.advertised_addresses import join_host_port
+
+FILES_MAX, FILE_BYTES_MAX = 2_000, 4 << 20
+OTHER_PORT = 8443
+_COMMENT = re.compile(r"(?:^|(?<=[\s;]))#.*")
+_INCLUDE = re.compile(
+    r"""(?:^|[;{}])[ \t]*include(optional|_dir)?\s+["']?([^;"'\n]+)""", re.IGNORECASE | re.MULTILINE
+)
+
+
+class ConfigFile(NamedTuple):
+    """A file's text without its comments."""
+
+    path: Path
+    text: str
+
+
+def read(main: Path) -> list[ConfigFile]:
+    """Read a configuration file and all that it includes.
+
+    Raises:
+        OSError: A file cannot be read, or there is too much to read.
+    """
+    files, paths = [], [main]
+    for path in paths:
+        if len(paths) > FILES_MAX:
+            raise OSError(f"{main} includes too much")
+        files.append(read_one(path))
+        for kind, argument in _INCLUDE.findall(files[-1].text):
+            pattern = main.parent / argument.strip()
+            if pattern.is_dir():
+                pattern /= "*.conf" if kind == "_dir" else "*"
+            found = map(Path, sorted(glob.glob(str(pattern))))  # noqa: PTH207 (an absolute pattern)
+            paths.extend(file for file in found if file.is_file() and file not in paths)
+    return files
+
+
+def read_one(path: Path) -> ConfigFile:
+    if path.stat().st_size > FILE_BYTES_MAX:
+        raise OSError(f"{path} is too large")
+    return ConfigFile(path, _COMMENT.sub("", path.read_text(encoding="utf-8", errors="replace")))
+
+
+def locate(files: Iterable[ConfigFile], pattern: str) -> str:
+    """Return the file and line of the first match, or ""."""
+    for path, text in files:
+        if match := re.search(pattern, text, re.IGNORECASE | re.MULTILINE):
+            line = text.count("\n", 0, match.end()) + 1
+            return f"{path} line {line}"
+    return ""
+
+
+def build_name_pattern(names: Sequence[str]) -> str:
+    """Return a pattern for these names, the wildcards that cover them, and names they cover."""
+    forms = []
+    for name in names:
+        labels = name.split(".")
+        forms.append(re.escape(name).replace(r"\*", r"[\w.-]+"))
+        forms += (rf"\*?\.{re.escape('.'.join(labels[i:]))}" for i in range(len(labels)))
+    return rf"(?<![\w.*/@-])(?:{'|'.join(forms)})(?![\w.-])"
+
+
+def find_free_port() -> int:
+    return next(port for port in count(OTHER_PORT) if not listeners.list_addresses(port))
+
+
+def is_taken_from_nginx(config_file: Path, port: int) -> bool:
+    """Return whether another program has the port, so that nginx could not start with it."""
+    try:
+        files = read(config_file)
+    except OSError:
+        return False
+    is_configured = locate(files, rf"""\blisten\s+["']?(\S*:)?{port}\b""")
+    return not is_configured and bool(listeners.list_addresses(port))
+
+
+def list_nginx_endpoints(config_file: Path, port: int) -> list[str]:
+    """Return the first argument of each `listen` line that a new nginx site on this port needs.
+
+    nginx ignores `listen 443` at an address that another site names. Its sockets do not show such
+    an address beside the wildcard, so they count only if the configuration has no answer.
+    """
+    found: list[str] = []
+    pattern = rf"""\blisten\s+["']?((?:[\w.*-]+:|\[[\w:.]+\]:)?{port})(?=[\s;"'])"""
+    with suppress(OSError):
+        for file in read(config_file):
+            found += re.findall(pattern, file.text)
+    found = found or [join_host_port(str(one), port) for one in listeners.list_addresses(port)]
+    endpoints = {one.removeprefix("0.0.0.0:").removeprefix("*:") for one in found}
+    return sorted(endpoints) or [str(port)]

@@ -1,1 +1,0 @@
-"""Commands for this host's certificates, deploy hooks and trust stores."""

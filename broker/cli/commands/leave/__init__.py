@@ -1,0 +1,1 @@
+"""`certmesh leave`."""

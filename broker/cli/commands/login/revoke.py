@@ -1,0 +1,222 @@
+"""`certmesh login revoke`: show the broker's plan to end a person's access, and confirm it."""
+
+import shlex
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.api.client import APIClient
+from broker.cli.api.older_primary import OlderPrimary
+from broker.cli.commands.ssh import revoke as ssh_revoke
+from broker.cli.context import CLIContext
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.revocation import enforcement
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.prompt import ask_yes_no
+from broker.common import offboarding
+from broker.common.display import revocation_report
+from broker.common.display.revocation_report import format_access
+from broker.common.duration import Duration
+from broker.common.errors import (
+    ConflictError,
+    MalformedMessageError,
+    MeshError,
+    NotFoundError,
+    NotPrimaryError,
+    UnknownKindError,
+)
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.access import AccessKind, ListOwners
+from broker.wire.end_access import NAMES_MAX, EndAccess, EndAccessAnswer
+from broker.wire.reasons import Reason
+
+_Sender = Callable[[EndAccess], EndAccessAnswer]
+_UNSUPPORTED = (MalformedMessageError, NotFoundError, UnknownKindError)
+_VERIFIERS: tuple[enforcement.Verifier, ...] = ("ssh", "proxies", "key_holders")
+"""Every run asks all of these, because an earlier command may have ended part of the access."""
+_AFFECTED: dict[AccessKind | None, tuple[enforcement.Verifier, ...]] = {
+    AccessKind.DEVICE: ("proxies",),
+    AccessKind.SSH_USER: ("ssh",),
+    AccessKind.TOKEN: ("key_holders",),
+    AccessKind.SIGN_IN: ("ssh", "proxies"),
+}
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.argument("person")
+@click.option("--also", multiple=True, metavar="NAME", help="End this name too. Repeatable.")
+@click.option("--keep", multiple=True, metavar="NAME", help="Spare this match. Repeatable.")
+@click.option("--dry-run", is_flag=True, help="Show what would end.")
+@ssh_revoke.REASON_OPTION
+@ssh_revoke.WAIT_OPTION
+@pass_session
+def revoke(
+    ctx: CLIContext,
+    *,
+    person: str,
+    also: tuple[str, ...],
+    keep: tuple[str, ...],
+    dry_run: bool,
+    reason: str,
+    wait: Duration,
+) -> int:
+    """End all of a person's access.
+
+    This blocks their sign-in, and revokes their SSH keys, devices, dashboard access and API tokens.
+    It ends what PERSON owns, and what is named exactly PERSON or an --also NAME. It asks about each
+    similar name without an owner, such as phone-alice, but with --yes only lists it. Hosts and
+    services are always only listed.
+
+    Exits with status 3 if access may remain or nothing matches, and otherwise with 8 if an online
+    host does not enforce this yet.
+    """
+    if not person:  # not a usage error, which would change the released exit status
+        raise ConflictError(
+            "PERSON is empty; nothing was revoked",
+            hint="give a name or an email address from: certmesh access list",
+        )
+    if max(len(also), len(keep)) > NAMES_MAX:
+        raise click.UsageError(f"give --also and --keep at most {NAMES_MAX} times each")
+    api = ctx.create_api_client()
+    request = EndAccess(person, also, keep, reason=reason)
+    plan, send = _fetch_plan(api, request)
+    if unknown := set(keep) - {one.name for one in plan.kept}:
+        raise click.UsageError(f"--keep {min(unknown)} matches no access of {person}")
+    _note_consequences(ctx, plan)
+    request = replace(request, confirmed=tuple(one.key for one in plan.access))
+    if plan.similar and ctx.is_interactive and not (ctx.yes or dry_run):
+        request = replace(request, confirmed=_ask_about_similar(ctx, plan))
+        plan = send(replace(request, dry_run=True))
+    if not ctx.json and (dry_run or not ctx.yes):
+        _print_plan(ctx, plan)
+    for problem in revocation_report.iter_plan_warnings(plan, ctx.format_command):
+        ctx.screen.warn(problem.code, problem.text, problem.subject)
+    payload = {"person": person, "access": list(map(to_json_value, plan.access)), "changed": False}
+    status: int = Exit.ATTENTION if plan.needs_attention else Exit.OK
+    if not dry_run:
+        if plan.access or plan.unrecorded:
+            ctx.confirm(f"End this access of {person}?", "nothing was revoked")
+        answer = send(request)
+        report, status = _report(ctx, request, answer, wait)
+        payload |= report | {"changed": answer.changed}
+    enforcement.note_lost_certificates(ctx, plan.gap.restored_at)
+    if ctx.json:
+        ctx.screen.print_json("login-revoke", payload)
+    else:
+        _note_unowned_access(ctx, api, plan)
+    return status
+
+
+def _fetch_plan(api: APIClient, request: EndAccess) -> tuple[EndAccessAnswer, _Sender]:
+    """Return the plan, and the way to have this primary carry it out."""
+    trial = replace(request, dry_run=True)
+    try:
+        return api.call(trial), api.call
+    except MeshError as error:
+        if not isinstance(error, _UNSUPPORTED) and error.reason != Reason.PRIMARY_ELSEWHERE:
+            raise
+    send = partial(offboarding.end_access, OlderPrimary(api))
+    advice = (
+        "if the primary runs an older release, upgrade it, or use `login block`, "
+        "`ssh revoke`, `device revoke` and `token revoke`"
+    )
+    try:
+        return send(trial), send
+    except NotPrimaryError as error:
+        if error.reason == Reason.PRIMARY_ELSEWHERE:
+            error.hint += f"; {advice}"
+        raise
+    except _UNSUPPORTED as error:
+        raise ConflictError(
+            f"the primary cannot search for the access of {request.person[:80]!r}: {error.detail}",
+            hint=advice,
+        ) from None
+
+
+def _note_consequences(ctx: CLIContext, plan: EndAccessAnswer) -> None:
+    found = (*plan.access, *plan.similar)
+    if any(one.kind is AccessKind.SSH_USER for one in found):
+        ctx.screen.print_note(
+            "a revoked SSH key is refused for good, even in authorized_keys, but only by hosts "
+            "that accept certificate logins"
+        )
+    for one in () if ctx.json else found:
+        if one.kind is AccessKind.DEVICE and enforcement.may_have_dashboard_grant(ctx, one.name):
+            ctx.screen.print_note(f"revoking the device {one.name} also ends its dashboard access")
+
+
+def _ask_about_similar(ctx: CLIContext, plan: EndAccessAnswer) -> tuple[str, ...]:
+    added = [one for one in plan.similar if ask_yes_no(ctx, f"Include the {format_access(one)}?")]
+    return tuple(one.key for one in (*plan.access, *added))
+
+
+def _print_plan(ctx: CLIContext, plan: EndAccessAnswer) -> None:
+    for one in plan.access:
+        ctx.screen.line(f"to end: {format_access(one, plan.person)}")
+    for one in plan.unrecorded:
+        ctx.screen.line(f"to end, in case it exists: {one.what} {one.name}")
+    for one in plan.similar:
+        option = f"--also {shlex.quote(one.name)}, or spare it with --keep"
+        ctx.screen.line(f"uncertain: {format_access(one)} (include it with {option})")
+    for one in (*plan.forbidden, *plan.servers):
+        ctx.screen.line(f"to keep: {format_access(one, plan.person)}")
+    for one in plan.sessions:
+        ctx.screen.line(f"may remain: {format_access(one)} on {one.host}")
+
+
+def _print_result(ctx: CLIContext, answer: EndAccessAnswer) -> None:
+    doubtful = {one.subject for one in answer.problems}
+    for one in answer.ended:
+        if one.kind is AccessKind.SIGN_IN:
+            ctx.screen.line(f"blocked {one.name} from signing in")
+        else:
+            ctx.screen.line(f"ended the access of the {format_access(one, answer.person)}")
+    for one in answer.unrecorded:
+        if one.name not in doubtful:
+            ctx.screen.line(f"revoked, in case it exists: {one.what} {one.name}")
+
+
+def _report(
+    ctx: CLIContext, request: EndAccess, answer: EndAccessAnswer, wait: Duration
+) -> tuple[dict[str, Any], int]:
+    """Print what ended and where that holds. Return the JSON field and the exit status."""
+    if not ctx.json:
+        _print_result(ctx, answer)
+    ctx.screen.report_all(answer.problems)
+    affected = {name for one in answer.access + answer.unrecorded for name in _AFFECTED[one.kind]}
+    reporter = enforcement.Report(
+        ctx, wait.ms, has_match=answer.has_match, keep=request.keep, affected=affected
+    )
+    report = reporter.finish(_VERIFIERS, request.person, request.also)
+    if "ssh" in affected or ctx.verbose:
+        ctx.screen.print_note("open SSH sessions and connections are not ended")
+    # The final search misses what only the ended access led to.
+    listed = {one.key for one in reporter.remaining or ()}
+    missed = [one for one in answer.similar + answer.forbidden if one.key not in listed]
+    for one in missed:
+        enforcement.report_remaining(ctx, one)
+    if reporter.remaining is None:
+        return report, Exit.ATTENTION
+    remaining = [*reporter.remaining, *missed]
+    report["enforcement"]["other_access"] = list(map(to_json_value, remaining))
+    if answer.needs_attention or any(one.name not in request.keep for one in remaining):
+        return report, Exit.ATTENTION
+    reaches = filter(None, map(report["enforcement"].get, _VERIFIERS))
+    is_waiting = any(reach["lacking"] or reach["ignoring"] for reach in reaches)
+    return report, Exit.WAITING if is_waiting else Exit.OK
+
+
+def _note_unowned_access(ctx: CLIContext, api: APIClient, plan: EndAccessAnswer) -> None:
+    """Access without an owner may be the person's under any name."""
+    seen = {(one.kind, one.name) for one in (*plan.access, *plan.similar, *plan.kept)}
+    with suppress(MeshError):
+        unowned = {(one.kind, one.name) for one in api.call(ListOwners()).access if not one.person}
+        if unowned - seen:
+            ctx.screen.print_note(
+                f"other access has no owner; check whether any belongs to {plan.person}: "
+                + ctx.format_command("access list")
+            )

@@ -1,1 +1,0 @@
-"""Commands for members, enrollment, API tokens and remote workers."""

@@ -1,1 +1,0 @@
-"""Commands for status, events, the audit log, notifications and diagnostics."""

@@ -1,1 +1,0 @@
-"""Commands that create, configure, run and remove this node."""

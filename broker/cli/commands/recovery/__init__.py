@@ -1,1 +1,0 @@
-"""Commands for disaster recovery: standbys, backups and drills."""

@@ -1,0 +1,483 @@
+"""`certmesh trust check`: control the revocation check, and print a proxy's configuration."""
+
+import http.client
+import re
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import closing
+from pathlib import Path
+
+import click
+import msgspec
+
+from broker.cli.commands.cert.services import server_config
+from broker.cli.commands.trust import proxy_container, proxy_service, shared_port
+from broker.cli.context import CLIContext
+from broker.cli.node.confirm_mesh_destruction import load_own_membership
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.node.settings_change import (
+    SettingsChange,
+    change_settings,
+    print_settings_change_notes,
+)
+from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.service import check_socket, control
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common.display import proxy_configs
+from broker.common.errors import ConflictError, MeshError
+from broker.common.host import listeners
+from broker.common.host.addresses import is_on_internal_bridge
+from broker.common.runtime.exit_codes import Exit
+from broker.common.settings import advertised_addresses, probe_target
+from broker.common.settings.validation import is_loopback
+from broker.wire.deployments import DEFAULT_CHECK_ADDRESS
+from broker.wire.hostname import is_dns_name
+from broker.wire.problems import ProblemCode
+from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
+
+EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
+NGINX_CONFIG = Path("/etc/nginx/nginx.conf")
+OPEN_TIMEOUT_MS = 10_000
+ANSWER_TIMEOUT_S = 5.0
+PERMITTED_LENGTH_MAX = 4_000
+"""The list is part of a request line, which the check limits to 8 KiB."""
+_HOLDER = re.compile(rf"(?:{MEMBER_PREFIX})?[A-Za-z0-9_][A-Za-z0-9._@+-]*")
+
+
+class TrustCheckResult(msgspec.Struct, frozen=True):
+    """The state of the revocation check. `configuration` is empty without --for."""
+
+    address: str
+    serving: bool
+    sites: tuple[str, ...]
+    changed: bool
+    configuration: str
+
+
+@click.command(cls=CommandWithGlobalOptions)
+@click.option("--enable/--disable", default=None, help="Turn the check on or off on this host.")
+@click.option(
+    "--for",
+    "proxy",
+    type=click.Choice(tuple(proxy_configs.TEMPLATES)),
+    help="Print the configuration for this proxy.",
+)
+@click.option(
+    "--site", metavar="NAME[:PORT]", help="The site to protect. With --enable, doctor tests it."
+)
+@click.option(
+    "--public",
+    "is_public",
+    is_flag=True,
+    help="The site keeps its certificate from a public CA, so clients need not trust the root.",
+)
+@click.option("--backend", metavar="[HOST:]PORT", help="Where the application listens.")
+@click.option(
+    "--allow",
+    "holders",
+    multiple=True,
+    metavar="NAME",
+    help="Permit only this device or service, or member:HOST. Repeatable (default: all).",
+)
+@click.option(
+    "--listen", metavar="[ADDRESS:]PORT", help=f"With --enable (default: {DEFAULT_CHECK_ADDRESS})."
+)
+@pass_session
+def check(
+    ctx: CLIContext,
+    *,
+    enable: bool | None,
+    proxy: str | None,
+    site: str | None,
+    is_public: bool,
+    backend: str | None,
+    holders: tuple[str, ...],
+    listen: str | None,
+) -> int:
+    """Let a reverse proxy refuse revoked client certificates.
+
+    The proxy asks this host about every request, so a revocation applies within seconds, also to
+    open connections. Only the configuration goes to standard output. Exits with status 3 if the
+    check is on but not being served.
+    """
+    describes_proxy = any((holders, backend, is_public))
+    _check_options(proxy, site, listen, enable=enable, describes_proxy=describes_proxy)
+    permitted = _parse_holders(holders)
+    target = _parse_site(site)
+    upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
+    ctx.require_settings_file()
+    service, place = None, proxy_container.Place()
+    if proxy:
+        if site:
+            _require_no_harm(ctx, proxy, target)
+        service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
+        place = proxy_container.locate(service, target.port if site else 0)
+        _require_reachable(ctx, place, _choose_address(ctx, listen))
+    changed = is_starting = False
+    if enable is not None:
+        change = _change_settings(ctx, listen, target.url if site else "", enable=enable)
+        changed, is_starting = change.changed, change.reload is not None
+    address = ctx.settings.listen.check
+    is_serving = _wait_until_serving(address, is_starting=is_starting)
+    configuration = ""
+    if proxy and service:
+        configuration = proxy_configs.render(
+            proxy,
+            name=target.host,
+            port=place.port or target.port,
+            backend=upstream,
+            check=_get_address_for_proxy(_choose_address(ctx, listen), place.gateway),
+            permitted=permitted,
+            endpoints=_list_endpoints(place, target.port),
+            is_public=is_public,
+            directory=place.directory or service.directory,
+        )
+    sites = ctx.settings.check.sites
+    result = TrustCheckResult(address, is_serving, sites, changed, configuration)
+    if ctx.json:
+        ctx.screen.print_json_at_end("trust-check", to_json_value(result))
+    elif proxy and service:
+        sys.stdout.write(configuration)
+        _print_certificate_step(ctx, proxy, target, service, place, is_public=is_public)
+        _print_backend_note(ctx, place, upstream)
+        _print_next_steps(ctx, proxy, target, place, is_restricted=bool(permitted))
+    else:
+        _print_summary(ctx, address, sites)
+    _print_warnings(ctx, result, place, enable=enable)
+    if site:
+        _warn_of_ways_around(ctx, target, backend and upstream)
+    # Enabling the check of a stopped node has succeeded; a note says when it takes effect.
+    return _report_outage(ctx, result) if is_starting or not enable else Exit.OK
+
+
+def _report_outage(ctx: CLIContext, result: TrustCheckResult) -> int:
+    if result.address and not result.serving:
+        ctx.screen.warn(
+            ProblemCode.LISTENER_DOWN,
+            f"the check is not working on {result.address}; see {ctx.format_command('doctor')}",
+        )
+        return Exit.ATTENTION
+    return Exit.OK
+
+
+def _check_options(
+    proxy: str | None,
+    site: str | None,
+    listen: str | None,
+    *,
+    enable: bool | None,
+    describes_proxy: bool,
+) -> None:
+    if enable is False and proxy:
+        raise click.UsageError("--disable cannot be used with --for")
+    if listen and not enable:
+        raise click.UsageError("--listen requires --enable")
+    if not proxy and (describes_proxy or (site and not enable)):
+        raise click.UsageError("--allow, --backend, --public and --site require --for")
+
+
+def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTarget) -> None:
+    if not ctx.yes and (harm := shared_port.find_harm(proxy, site.port)):
+        free = server_config.find_free_port()
+        raise ConflictError(
+            f"this site would break another one: {harm}",
+            hint=f"give it its own port with --site {site.host}:{free}, or add --yes to go ahead",
+        )
+
+
+def _require_reachable(ctx: CLIContext, place: proxy_container.Place, address: str) -> None:
+    """Refuse a configuration with which the proxy would lock out every client."""
+    host, port = advertised_addresses.split_host_and_port(address)
+    is_wildcard = host in advertised_addresses.WILDCARD_ADDRESSES
+    needs_gateway = place.is_separate and (is_wildcard or is_loopback(host))
+    if not needs_gateway or (is_wildcard and place.gateway):
+        return
+    if not place.is_known:
+        if ctx.yes:
+            ctx.screen.print_note(f"this works only if {place.container} uses the host's network")
+            return
+        raise ConflictError(
+            f"cannot tell whether the container {place.container} reaches {address}: "
+            f"{place.obstacle}",
+            hint="start it, and repeat this with sudo; if it uses the host's network, add --yes",
+        )
+    problem = f"the container {place.container} has its own network, so it cannot reach {address}"
+    if not place.gateway:
+        raise ConflictError(
+            f"{problem}, and {place.obstacle}",
+            hint="start it on a bridge network that is not internal, or add --enable --listen "
+            "ADDRESS:PORT with an address of this host that it can reach",
+        )
+    listen = advertised_addresses.join_host_port(place.gateway, port)
+    if ctx.settings.listen.check:
+        problem += "; if you move the check, give the new address to everything that asks it"
+    raise ConflictError(
+        problem,
+        hint="to open the check to this host's containers, run: "
+        f"sudo {ctx.format_command(_format_with_listen(ctx, listen))}",
+    )
+
+
+def _format_with_listen(ctx: CLIContext, listen: str) -> str:
+    """Return the current command, with the check turned on at another address."""
+    given = click.get_current_context().params
+    words = ["trust", "check", "--enable", "--listen", listen, "--for", given["proxy"]]
+    for option in ("site", "backend"):
+        words += [f"--{option}", given[option]] if given[option] else []
+    for holder in given["holders"]:
+        words += ["--allow", holder]
+    flags = {"--public": given["is_public"], "--yes": ctx.yes}
+    return shlex.join([*words, *(flag for flag, is_given in flags.items() if is_given)])
+
+
+def _choose_address(ctx: CLIContext, listen: str | None) -> str:
+    if listen:
+        return _parse_address(listen, "--listen")
+    return ctx.settings.listen.check or DEFAULT_CHECK_ADDRESS
+
+
+def _change_settings(
+    ctx: CLIContext, listen: str | None, site: str, *, enable: bool
+) -> SettingsChange:
+    values = _choose_settings(ctx, listen, site) if enable else {}
+    change = change_settings(ctx, values or {"listen.check": None, "check.sites": None})
+    print_settings_change_notes(ctx, change)
+    _update_socket_unit(ctx)
+    return change
+
+
+def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str, object]:
+    if ctx.paths.timer.exists():
+        raise ConflictError(
+            "this node runs from a timer, so it cannot answer a proxy",
+            hint="run this command on a host that is always up",
+        )
+    values: dict[str, object] = {"listen.check": _choose_address(ctx, listen)}
+    if site and site not in ctx.settings.check.sites:
+        values["check.sites"] = [*ctx.settings.check.sites, site]
+    return values
+
+
+def _update_socket_unit(ctx: CLIContext) -> None:
+    """The check works without this unit, so a failure is not an error."""
+    address, unit = ctx.settings.listen.check, control.find_installed_systemd_unit(ctx.home)
+    if unit is None or not unit.system:
+        return
+    try:
+        with run_as_root_if_started_as_root() as is_root:
+            if is_root:
+                check_socket.update(unit, address)
+    except (MeshError, OSError) as error:
+        ctx.screen.print_note(f"cannot update {check_socket.get_file(unit)}: {error}")
+
+
+def _parse_holders(texts: tuple[str, ...]) -> tuple[str, ...]:
+    given = (name for text in texts for name in text.split(","))
+    # Only a label from an identity provider's subject, which has a `_` and no `@`, has capitals.
+    names = tuple(dict.fromkeys(n if "_" in n and "@" not in n else n.lower() for n in given))
+    for name in names:
+        if not _HOLDER.fullmatch(name):
+            message = f"{name!r} is not a device, a service or {MEMBER_PREFIX}HOST"
+            raise click.BadParameter(message, param_hint="--allow")
+    if len(",".join(names)) > PERMITTED_LENGTH_MAX:
+        message = f"the names exceed {PERMITTED_LENGTH_MAX} characters in total"
+        raise click.BadParameter(message, param_hint="--allow")
+    return names
+
+
+def _parse_site(site: str | None) -> probe_target.TLSProbeTarget:
+    target = _parse_target(site or EXAMPLE_SITE, "--site")
+    if not is_dns_name(target.host):
+        raise click.BadParameter(f"{site!r} has no DNS name", param_hint="--site")
+    return target
+
+
+def _parse_target(text: str, option: str) -> probe_target.TLSProbeTarget:
+    try:
+        url = probe_target.normalize_probe_target(text)
+    except ValueError:
+        url = ""
+    if not url or "/" in text:
+        message = f"{text!r} is not a host and port, such as nas.home.arpa:8443"
+        raise click.BadParameter(message, param_hint=option)
+    return probe_target.parse_tls_probe_target(url)
+
+
+def _parse_address(text: str, option: str) -> str:
+    target = _parse_target(text, option)
+    if not re.search(r"(^|:)[0-9]+$", text):
+        raise click.BadParameter(f"{text!r} has no port", param_hint=option)
+    return advertised_addresses.join_host_port(target.host, target.port)
+
+
+def _get_address_for_proxy(address: str, gateway: str = "") -> str:
+    host, port = advertised_addresses.split_host_and_port(address)
+    if host not in advertised_addresses.WILDCARD_ADDRESSES:
+        return address
+    return advertised_addresses.join_host_port(gateway or "127.0.0.1", port)
+
+
+def _list_endpoints(place: proxy_container.Place, port: int) -> Sequence[str]:
+    """The host's nginx.conf says nothing about the addresses in a container's own network."""
+    return () if place.is_separate else server_config.list_nginx_endpoints(NGINX_CONFIG, port)
+
+
+def _wait_until_serving(address: str, *, is_starting: bool) -> bool:
+    if not address:
+        return False
+    timeout_ms = OPEN_TIMEOUT_MS if is_starting else 0
+    return bool(poll_until_result_or_timeout(lambda: _is_answering(address) or None, timeout_ms))
+
+
+def _is_answering(address: str) -> bool:
+    """Return whether the check has a CRL and refuses a request without a certificate.
+
+    An open port is no proof: another program there would admit every client by answering 200.
+    """
+    endpoint = _get_address_for_proxy(address)
+    try:
+        with closing(http.client.HTTPConnection(endpoint, timeout=ANSWER_TIMEOUT_S)) as connection:
+            connection.request("GET", "/check")
+            with connection.getresponse() as response:
+                return response.getheader(VERDICT_HEADER) == "invalid"
+    except (OSError, http.client.HTTPException):
+        return False
+
+
+def _print_summary(ctx: CLIContext, address: str, sites: tuple[str, ...]) -> None:
+    rows = [("revocation check", address or "off")]
+    rows += [("site", each.removeprefix("tcp://")) for each in sites]
+    ctx.screen.print_label_value_pairs(rows)
+
+
+def _print_certificate_step(
+    ctx: CLIContext,
+    proxy: str,
+    site: probe_target.TLSProbeTarget,
+    service: proxy_service.Choice,
+    place: proxy_container.Place,
+    *,
+    is_public: bool,
+) -> None:
+    if place.container:
+        _print_container_steps(ctx, site, service, place, is_public=is_public)
+    elif not service.exists:
+        _print_host_steps(ctx, proxy, site, service, is_public=is_public)
+    if is_public:
+        ctx.screen.print_note(proxy_configs.PUBLIC_ADVICE[proxy])
+
+
+def _print_host_steps(
+    ctx: CLIContext,
+    proxy: str,
+    site: probe_target.TLSProbeTarget,
+    service: proxy_service.Choice,
+    *,
+    is_public: bool,
+) -> None:
+    label, user = service.label, "root" if proxy == "nginx" else proxy
+    options = f"--to {service.directory} --user {user} --reload {proxy}"
+    if is_public:
+        name = _make_private_name(ctx, label)
+        add = ctx.format_command(f"cert add {label} --name {name} {options}")
+        ctx.screen.print_note(f"to deliver the CA certificates that verify clients: {add}")
+    else:
+        host = listeners.choose_address(site.port, "127.0.0.1")
+        probe = advertised_addresses.join_host_port(host, site.port).removeprefix("127.0.0.1:")
+        add = ctx.format_command(
+            f"cert add {label} --name {site.host} {options} --probe {shlex.quote(probe)}"
+        )
+        ctx.screen.print_note(f"if the site has no certificate yet: {add}")
+        ctx.screen.print_note("if it has one from a public CA, add --public to keep that")
+
+
+def _make_private_name(ctx: CLIContext, label: str) -> str:
+    return f"{label}.{load_own_membership(ctx).server_name.partition('.')[2]}"
+
+
+def _print_container_steps(
+    ctx: CLIContext,
+    site: probe_target.TLSProbeTarget,
+    service: proxy_service.Choice,
+    place: proxy_container.Place,
+    *,
+    is_public: bool,
+) -> None:
+    if not service.exists:
+        name = _make_private_name(ctx, service.label) if is_public else site.host
+        add = f"cert add {service.label} --name {name} --container {place.container}"
+        add += "" if is_public else f" --probe {site.port}"
+        ctx.screen.print_note(f"to deliver the files that this reads: {ctx.format_command(add)}")
+        if not is_public:
+            ctx.screen.print_note("to keep a certificate from a public CA instead, add --public")
+    if place.is_known and not place.directory:
+        ctx.screen.print_note(
+            f"{place.container} must mount {service.directory}; if at another path, use that one"
+        )
+
+
+def _print_backend_note(ctx: CLIContext, place: proxy_container.Place, backend: str) -> None:
+    host, port = advertised_addresses.split_host_and_port(backend)
+    if place.is_separate and is_loopback(host) and port not in place.listening:
+        ctx.screen.print_note(
+            f"{backend} is inside {place.container}; for an application in another container, "
+            f"use --backend SERVICE:{port}"
+        )
+
+
+def _print_next_steps(
+    ctx: CLIContext,
+    proxy: str,
+    site: probe_target.TLSProbeTarget,
+    place: proxy_container.Place,
+    *,
+    is_restricted: bool,
+) -> None:
+    is_hosts_nginx = proxy == "nginx" and not place.container
+    if is_hosts_nginx and server_config.is_taken_from_nginx(NGINX_CONFIG, site.port):
+        ctx.screen.print_note(
+            f"port {site.port} is in use, but not by a site in {NGINX_CONFIG}; for that nginx, "
+            f"use --site {site.host}:{server_config.find_free_port()}"
+        )
+    if not is_restricted:
+        ctx.screen.print_note("every host and client certificate passes; to name some, add --allow")
+    ctx.screen.print_note(
+        f"if {proxy} already has a site for {site.host}, replace it with this one; do not keep both"
+    )
+    if site.url in ctx.settings.check.sites:
+        ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
+    else:
+        ctx.screen.print_note("to have doctor test the proxy, add --enable --site NAME")
+
+
+def _warn_of_ways_around(
+    ctx: CLIContext, site: probe_target.TLSProbeTarget, backend: str | None
+) -> None:
+    for way in shared_port.find_ways_around(site.host, site.port, backend):
+        ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, site.host)
+
+
+def _may_leave_host(address: str, place: proxy_container.Place) -> bool:
+    host = advertised_addresses.split_host_and_port(address)[0]
+    return not (is_loopback(host) or host == place.gateway or is_on_internal_bridge(host))
+
+
+def _print_warnings(
+    ctx: CLIContext, result: TrustCheckResult, place: proxy_container.Place, *, enable: bool | None
+) -> None:
+    if not result.address and enable is None:
+        command = ctx.format_command("trust check --enable")
+        ctx.screen.print_note(f"the check is off; to turn it on: {command}")
+    elif not result.address and result.changed:
+        ctx.screen.warn(
+            ProblemCode.CHECK_DISABLED,
+            "a proxy that still asks this host now refuses every request",
+        )
+    elif enable and _may_leave_host(result.address, place):
+        ctx.screen.warn(
+            ProblemCode.CHECK_EXPOSED,
+            f"{result.address} is not a loopback address, and the check uses plain HTTP; anyone "
+            "who can intercept the proxy's connection to it can admit any client",
+        )

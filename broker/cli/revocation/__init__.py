@@ -1,0 +1,1 @@
+"""The options and the report that all revoking commands share."""

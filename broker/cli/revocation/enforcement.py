@@ -1,0 +1,316 @@
+"""The report that ends every revoking command: where it holds, and what access remains.
+
+The revocation has succeeded by then, so nothing here fails the command or sets its exit status.
+"""
+
+from collections.abc import Container, Iterable
+from contextlib import suppress
+from typing import Any, Literal, assert_never
+
+from msgspec.structs import replace
+
+from broker.cli.api.client import APIClient
+from broker.cli.context import CLIContext
+from broker.cli.revocation import checking_nodes
+from broker.cli.terminal.json_output import to_json_value
+from broker.cli.terminal.polling import poll_until_result_or_timeout
+from broker.common.clock import boottime_ms
+from broker.common.display import renamed_commands, revocation_report
+from broker.common.display.formatting import format_count, format_date
+from broker.common.errors import DeadlineError, MeshError, NotFoundError
+from broker.common.text import abbreviate_list
+from broker.wire import enforcement as wire
+from broker.wire.dashboard import ListDashboardGrants
+from broker.wire.inventory import HolderKind
+from broker.wire.problems import ProblemCode
+from broker.wire.reasons import Reason
+from broker.wire.revocation_checks import ListCheckingNodes
+
+Verifier = Literal["nodes", "key_holders", "proxies", "ssh", "ssh_clients"]
+NODES_WAIT_MS = 4_000
+HOSTS_SHOWN = 20
+_NOUNS = {
+    "nodes": "host",
+    "key_holders": "key holder",
+    "ssh": "SSH server",
+    "ssh_clients": "SSH client",
+}
+_KRLS: dict[Verifier, str] = {"ssh": "user-krl", "ssh_clients": "host-krl"}
+
+
+def list_verifiers(kind: HolderKind) -> tuple[Verifier, ...]:
+    """Return what has to refuse a revoked certificate, among the things that report to the CA."""
+    match kind:
+        case HolderKind.MEMBER | HolderKind.UNKNOWN:
+            return ("nodes", "proxies")
+        case HolderKind.GUEST | HolderKind.SERVICE | HolderKind.LOGIN:
+            return ("proxies",)
+        case HolderKind.SSH_USER | HolderKind.SSH_LOGIN:
+            return ("ssh",)
+        case HolderKind.SSH_HOST:
+            return ("ssh_clients",)
+        case _:
+            assert_never(kind)
+
+
+def note_lost_certificates(ctx: CLIContext, restored_at: int | None) -> None:
+    """Say that verifiers that see only serial numbers accept a certificate that the CA has lost."""
+    if restored_at is not None:
+        _warn_of_loss(ctx, f"the CA was restored or rolled back on {format_date(restored_at)}")
+
+
+def _warn_of_loss(ctx: CLIContext, cause: str) -> None:
+    ctx.screen.warn(
+        ProblemCode.ACCESS_UNRECORDED,
+        f"{cause}; a certificate whose record was lost still passes servers that check only the "
+        "CRL or OCSP; switch them to the revocation check, or revoke it by its file or its serial: "
+        + ctx.format_command("cert revoke FILE"),
+    )
+
+
+def _fetch(api: APIClient, name: str = "") -> wire.RevocationReport:
+    """Ask for the report. A primary on 0.4.0 or earlier has only some of its parts."""
+    try:
+        return api.call(wire.GetRevocationReport(name))
+    except MeshError as error:
+        if isinstance(error, DeadlineError) or error.reason == Reason.PRIMARY_UNREACHABLE:
+            raise
+        if name:
+            return revocation_report.build(None, None, api.call(wire.ListAccess(name)))
+        hosts = proxies = None
+        with suppress(MeshError):
+            hosts = api.call(wire.GetEnforcement())
+        with suppress(MeshError):
+            proxies = api.call(ListCheckingNodes())
+        if hosts is None and proxies is None:
+            raise
+        return revocation_report.build(hosts, proxies, None)
+
+
+def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationReport:
+    """Wait until no online host lacks a change. Return the last report, or an empty one."""
+    api, report = ctx.create_api_client(), wire.RevocationReport(wire.EnforcementReport())
+
+    def poll() -> bool | None:
+        nonlocal report
+        report = _fetch(api)
+        reach = getattr(report.enforcement, verifier)
+        return None if reach is not None and reach.lacking else True
+
+    with suppress(MeshError):
+        poll_until_result_or_timeout(poll, wait_ms)
+    return report
+
+
+def note_machines_without_node(ctx: CLIContext, krl: str, *, has_hosts: bool = True) -> None:
+    command = ctx.format_command(f"ssh export {krl} -o FILE")
+    advice = f"give machines without a node the new list: {command}"
+    ctx.screen.print_note(advice if has_hosts else f"no host enforces this for SSH; {advice}")
+
+
+def _note_crl(ctx: CLIContext) -> None:
+    ctx.screen.print_note(
+        "servers refuse it only if they check for revocations; for one without a node: "
+        + ctx.format_command("ca export --crl")
+    )
+    if ctx.verbose:
+        ctx.screen.print_note("hosts fetch the CRL themselves, those on a timer at their next run")
+
+
+def report_remaining(ctx: CLIContext, access: wire.Access) -> None:
+    command = (
+        f", run on {access.host}: certmesh {access.command}"
+        if access.host
+        else f": {ctx.format_command(renamed_commands.to_current(access.command))}"
+    )
+    entry = revocation_report.format_access(access)
+    ctx.screen.report(
+        ProblemCode.ACCESS_REMAINS,
+        f"the {entry} still has access; if that should end too{command}",
+        access.name,
+    )
+
+
+def may_have_dashboard_grant(ctx: CLIContext, name: str) -> bool:
+    """Return whether a guest may have a login to the dashboard, which key holders check."""
+    try:
+        grants = ctx.create_api_client().call(ListDashboardGrants()).grants
+    except MeshError as error:
+        return not isinstance(error, NotFoundError)  # a release without such logins
+    return any(grant.person == name for grant in grants)
+
+
+class Report:
+    """Collects the parts of the report, and prints each one unless the output is JSON.
+
+    Without `has_match`, the revocation matched nobody or failed in part, so no host counts as
+    enforcing it. Hosts that lack it are still named, because it covers certificates that the CA may
+    have lost.
+    The operator has chosen to `keep` some names, so they get no warning. Earlier installations are
+    named with `--verbose`, or if they are among the command's own `revoked_hosts`. If only some
+    verifiers are `affected`, the others are shown only when a host needs attention, or with
+    `--verbose`.
+    """
+
+    def __init__(
+        self,
+        ctx: CLIContext,
+        wait_ms: int | None = None,
+        *,
+        has_match: bool = True,
+        keep: tuple[str, ...] = (),
+        revoked_hosts: Container[str] = (),
+        affected: Container[Verifier] | None = None,
+    ) -> None:
+        self._ctx, self._wait_ms, self._has_match = ctx, wait_ms, has_match
+        self._keep = keep
+        self._revoked_hosts = revoked_hosts
+        self._parts: dict[str, Any] = {}
+        self._without_hosts: set[Verifier] = set()
+        self._affected = affected
+        self._started_ms = boottime_ms()
+        self.remaining: tuple[wire.Access, ...] | None = None
+        self.checks: wire.CheckReach | None = None
+
+    def add(self, verifier: Verifier, reach: wire.Reach, total: int = 0) -> None:
+        """Add a part that the command has waited for itself."""
+        self._parts[verifier] = reach if self._has_match else replace(reach, enforced_by=0)
+        if self._ctx.json:
+            return
+        others = {
+            "not yet enforced by": reach.lacking,
+            "not enforced (sshd does not check the list; see certmesh doctor):": reach.ignoring,
+            "not verified (the node cannot inspect sshd, or needs an upgrade):": reach.unverified,
+            "not known (offline, on a timer or not reporting):": reach.away,
+        }
+        if not (any(others.values()) or self._is_shown(verifier)):
+            return
+        total = total or reach.enforced_by + sum(map(len, others.values()))
+        if not total:
+            self._without_hosts.add(verifier)
+            return
+        screen = self._ctx.screen
+        if self._has_match:
+            hosts_text = format_count(total, _NOUNS[verifier])
+            # A node does not watch ssh_config, and each user can override it.
+            verb = "delivered to" if verifier == "ssh_clients" else "enforced by"
+            screen.line(f"{verb} {reach.enforced_by} of {hosts_text}")
+        elif any(others.values()):
+            screen.line(f"some {_NOUNS[verifier]}s may not have the newest revocations:")
+        for state, hosts in others.items():
+            if hosts:
+                screen.line(f"{state} {abbreviate_list(hosts, limit=HOSTS_SHOWN)}")
+
+    def finish(
+        self, verifiers: Iterable[Verifier], name: str = "", also: Iterable[str] = ()
+    ) -> dict[str, Any]:
+        """Wait for the verifiers, look for other access of the names, and return the JSON field."""
+        verifiers = list(verifiers)
+        if verifiers == ["proxies"] and may_have_dashboard_grant(self._ctx, name):
+            verifiers.append("key_holders")
+        for verifier in verifiers:
+            self._wait_for(verifier)
+        if "ssh" in self._parts or "proxies" in verifiers:
+            with suppress(MeshError):
+                self._note_former_hosts()
+        for verifier, krl in _KRLS.items():
+            if verifier in self._parts and self._is_shown(verifier):
+                is_unused = self._has_match and verifier in self._without_hosts
+                note_machines_without_node(self._ctx, krl, has_hosts=not is_unused)
+        if name:
+            try:
+                self._find_other_access((name, *also))
+            except MeshError:
+                if not self._ctx.json:
+                    self._ctx.screen.print_note(f"not known: what other access {name} has")
+        if self._ctx.screen.has_problem(ProblemCode.CHANGE_UNREPLICATED):
+            # Members return the revocations that they have seen, so give them time to fetch it.
+            _poll(self._ctx, "nodes", self._get_wait_ms("proxies"))
+        return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
+
+    def _note_former_hosts(self) -> None:
+        """The CA cannot tell whether they still run, because they need not know its address."""
+        hosts = _fetch(self._ctx.create_api_client()).enforcement.former_hosts
+        self._parts["former_hosts"] = hosts
+        shown = [host for host in hosts or () if self._ctx.verbose or host in self._revoked_hosts]
+        if shown and not self._ctx.json:
+            self._ctx.screen.line(
+                f"not counted: earlier installations on {abbreviate_list(shown)}, which were "
+                "revoked or replaced and get no revocations; switch off any that still runs"
+            )
+
+    def _is_shown(self, verifier: Verifier) -> bool:
+        is_affected = self._affected is None or verifier in self._affected
+        return not self._ctx.json and (is_affected or self._ctx.verbose)
+
+    def _get_wait_ms(self, verifier: Verifier) -> int:
+        """`--wait` limits the time for all verifiers together."""
+        if self._wait_ms is not None:
+            return max(0, self._started_ms + self._wait_ms - boottime_ms())
+        default = NODES_WAIT_MS if verifier in {"nodes", "key_holders"} else checking_nodes.WAIT_MS
+        return self._ctx.get_timeout_ms_or_default(default)
+
+    def _wait_for(self, verifier: Verifier) -> None:
+        report = _poll(self._ctx, verifier, self._get_wait_ms(verifier))
+        reach = getattr(report.enforcement, verifier)
+        if verifier == "proxies" and report.checks is not None:
+            self._add_proxies(reach, report.checks, report.unreported)
+        elif reach is not None:
+            self.add(verifier, reach)
+        elif verifier not in self._parts and not self._ctx.json:
+            self._ctx.screen.print_note(
+                f"not known (no report from the primary): {verifier.replace('_', ' ')}"
+            )
+            if verifier == "proxies":
+                _note_crl(self._ctx)
+
+    def _add_proxies(
+        self, reach: wire.Reach, checks: wire.CheckReach, unreported: tuple[str, ...]
+    ) -> None:
+        ctx, has_check = self._ctx, checks != wire.CheckReach()
+        if not self._has_match:
+            checks = replace(checks, enforcing=(), unverified=())
+            reach = replace(reach, enforced_by=0, unverified=())
+        self.checks = checks
+        self._parts["proxies"] = reach
+        checking_nodes.print_reach(ctx, checks)
+        if self._is_shown("proxies") and (ctx.verbose or not has_check):
+            _note_crl(ctx)
+        if unreported and not ctx.json:
+            hosts = abbreviate_list(unreported, limit=HOSTS_SHOWN)
+            ctx.screen.line(
+                f"not known (may run the revocation check, but has not reported): {hosts}"
+            )
+
+    def _note_gap(self, gap: wire.RecordGap) -> None:
+        for host in gap.unmerged:
+            self._ctx.screen.print_note(
+                f"the former primary {host} may have granted access that it did not replicate; "
+                "if that host returns, repeat this command"
+            )
+            if self.checks is not None:
+                _warn_of_loss(self._ctx, f"the former primary {host} has not returned")
+        if gap.primary_lost_at is not None and self.checks is not None:
+            _warn_of_loss(self._ctx, f"a primary was lost on {format_date(gap.primary_lost_at)}")
+
+    def _find_other_access(self, names: Iterable[str]) -> None:
+        api = self._ctx.create_api_client()
+        reports = [_fetch(api, name) for name in names if name]
+        found = revocation_report.merge_access(
+            one for report in reports for one in report.enforcement.other_access or ()
+        )
+        self.remaining = tuple(found)
+        self._parts.update(other_access=self.remaining, unmerged=reports[0].gap.unmerged)
+        if self._ctx.verbose and not self._ctx.json:
+            searched = ", ".join(dict.fromkeys(name for one in reports for name in one.searched))
+            self._ctx.screen.print_note(
+                f"looked for other access only under these names: {searched}"
+            )
+        self._note_gap(reports[0].gap)
+        warned = {(one["code"], one["subject"]) for one in self._ctx.screen.problems}
+        for access in found:
+            if access.name not in self._keep and (
+                access.what != "SSH user"
+                or (ProblemCode.LOGIN_KEY_REMAINS, access.name) not in warned
+            ):
+                report_remaining(self._ctx, access)

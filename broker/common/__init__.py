@@ -1,0 +1,1 @@
+"""Code that any process may import."""

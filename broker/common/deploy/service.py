@@ -1,0 +1,215 @@
+"""The two files through which `certmesh cert` and the renewal worker manage a service certificate.
+
+The command writes `LABEL.json` with a new request ID. The worker carries out the request, and keeps
+`LABEL/status.json` current.
+"""
+
+from pathlib import Path
+from typing import Self
+
+import msgspec
+
+from broker.common.deploy.messages import Destination
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
+from broker.wire.deployments import DeploymentReport
+from broker.wire.guests import GuestUse, KeyType
+from broker.wire.hostname import is_dns_name
+from broker.wire.ids import Count, Host, Text
+from broker.wire.json_files import decode_json
+from broker.wire.replacement import ServiceSetup
+
+STATUS_FILE = "status.json"
+TRUST_RECORD_FILE, LOAD_RECORD_FILE = "trust-delivered", "loaded.json"
+"""The worker's records of the CA and CRL files that a service has been given, and has loaded."""
+
+
+class ServiceCertificateConfig(msgspec.Struct, frozen=True):
+    """The configuration of one service certificate.
+
+    Attributes:
+        label: The service name, which is also its guest label at the CA.
+        command: The command that makes the service load a new certificate.
+        run_as: The user that runs the command, as in `hook.user`.
+        place: A directory that receives copies of the files, or empty for none.
+        owner: The owner of the copies as USER[:GROUP], or empty for the node's user.
+        group_readable: Whether the owner's group may read the copies.
+        crl_reload: Whether the service is also reloaded for a new CRL. None means that it is if
+            the files are copied, there is a `unit`, or the command is a reload, but not with
+            `restart`.
+        key: The kind of key to generate.
+        dns_common_name: See `RenewServiceBody`.
+        probes: Ports that must serve a new certificate within `probe_wait_ms`.
+        hook_timeout_ms: How long the command or the unit's reload may take.
+        unit: The systemd unit to reload.
+        pkcs12: See `Destination`.
+        created: See `Destination`.
+        helper: The socket of the root helper, if that copies the files and reloads the unit.
+        request_id: Changes with each `cert add` and `cert renew`.
+        names: The names that this request asks for, unless they are granted already.
+        use: The use that this request asks for.
+        renew: This request asks for a new certificate even if none is due.
+        more_units: See `Destination`.
+        restart: See `Destination`.
+        truststore: See `Destination`.
+        root_command: `Destination.command`. The root helper uses its own record of it.
+        container: See `Destination`. Without `root_command`, `restart` is set.
+        engine: See `Destination`.
+        names_only: This request only asks for names, and disturbs nothing until it has them.
+        reset_crl_test: The sites, as PORT or NAME:PORT, that this request no longer requires to
+            refuse revoked clients.
+        require_crl_test: The sites, in the same form, that must refuse them.
+        probe_interval_ms: The time between routine probes, or 0 for the default.
+        changed_at: When an operator last ran `cert add` for it, or 0 if that is not known.
+    """
+
+    label: Host
+    command: tuple[Text, ...] = ()
+    run_as: Text = ""
+    place: Text = ""
+    owner: Text = ""
+    group_readable: bool = False
+    crl_reload: bool | None = None
+    key: KeyType = "p256"
+    dns_common_name: bool = False
+    probes: tuple[Text, ...] = ()
+    probe_wait_ms: Count = 10_000
+    hook_timeout_ms: Count = 30_000
+    unit: Text = ""
+    pkcs12: bool = False
+    created: Text = ""
+    helper: Text = ""
+    request_id: Text = ""
+    names: tuple[Text, ...] = ()
+    use: GuestUse | None = None
+    renew: bool = False
+    more_units: tuple[Text, ...] = ()
+    restart: bool = False
+    truststore: bool = False
+    root_command: tuple[Text, ...] = ()
+    container: Text = ""
+    engine: Text = ""
+    names_only: bool = False
+    reset_crl_test: tuple[Text, ...] = ()
+    probe_interval_ms: Count = 0
+    changed_at: Count = 0
+    require_crl_test: tuple[Text, ...] = ()
+
+    @property
+    def options(self) -> Self:
+        """The lasting part of the configuration, without the request."""
+        return msgspec.structs.replace(
+            self,
+            request_id="",
+            names=(),
+            renew=False,
+            names_only=False,
+            reset_crl_test=(),
+            changed_at=0,
+        )
+
+    @property
+    def has_reload(self) -> bool:
+        """Whether anything makes the service load its files."""
+        return bool(self.command) or self.destination.has_reload
+
+    @property
+    def server(self) -> str:
+        """The name of the one unit that loads the files, without its instance, or ""."""
+        if self.more_units or self.command or self.container:
+            return ""
+        return self.unit.removesuffix(".service").partition("@")[0]
+
+    @property
+    def destination(self) -> Destination:
+        """Where the files go, and the unit that loads them."""
+        return Destination(
+            self.place,
+            self.owner,
+            self.group_readable,
+            self.created,
+            self.pkcs12,
+            self.unit,
+            self.hook_timeout_ms,
+            self.more_units,
+            self.restart,
+            self.truststore,
+            self.root_command,
+            self.container,
+            self.engine,
+        )
+
+    @property
+    def setup(self) -> ServiceSetup:
+        """What the key holders keep in case this host has to be replaced."""
+        return ServiceSetup(
+            has_copies=bool(self.place),
+            owner=self.owner,
+            units=self.destination.units,
+            restart=self.restart,
+            group_readable=self.group_readable,
+            pkcs12=self.pkcs12,
+            dns_common_name=self.dns_common_name,
+            key=self.key,
+            crl_reload=self.crl_reload,
+            has_command=bool(self.command or self.root_command),
+            run_as="root" if self.root_command and not self.container else self.run_as,
+            container=self.container and f"{Path(self.engine).name}:{self.container}",
+            probe_interval_ms=self.probe_interval_ms,
+            require_crl_test=self.require_crl_test,
+        )
+
+
+class ServiceStatus(msgspec.Struct, frozen=True):
+    """The state of one service certificate, as the renewal worker last saw it.
+
+    Attributes:
+        request_id: The last request that the worker has carried out.
+        wants_names: The CA has neither granted nor refused that request's names yet.
+        awaits_approval: The names are waiting for an operator.
+        is_probing: A new certificate is installed, and its ports still have time to serve it.
+        copies_stamp: Identifies the state of the service's directory when it was last checked.
+        hint: The CA's advice, which also ends the report's detail in parentheses.
+        is_refused: The CA has refused that request's names.
+        refusal: Why the CA refused a `names_only` request, which is no fault of the service.
+        is_withdrawn: The CA refused a new service. It is neither maintained nor reported, and its
+            files remain only to tell the user why.
+        is_paused: The worker has stopped retrying a failed deployment.
+    """
+
+    report: DeploymentReport
+    request_id: Text = ""
+    wants_names: bool = False
+    awaits_approval: bool = False
+    is_probing: bool = False
+    copies_stamp: Text = ""
+    hint: Text = ""
+    is_refused: bool = False
+    refusal: Text = ""
+    is_withdrawn: bool = False
+    is_paused: bool = False
+
+
+def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:
+    """Return a service's configuration, or None if its file is missing or corrupt."""
+    try:
+        raw = read_file_in_untrusted_directory(directory.resolve(), f"{label}.json")
+        return decode_json(raw, ServiceCertificateConfig)
+    except (OSError, MalformedMessageError):
+        return None
+
+
+def list_configs(directory: Path, *, withdrawn: bool = False) -> list[ServiceCertificateConfig]:
+    """Return the readable configurations of the services, or else of the withdrawn requests."""
+    labels = sorted(file.stem for file in directory.glob("*.json") if is_dns_name(file.stem))
+    chosen = (one for one in labels if read_status(directory, one).is_withdrawn == withdrawn)
+    return [config for label in chosen if (config := read_config(directory, label))]
+
+
+def read_status(directory: Path, label: str) -> ServiceStatus:
+    """Return a service's status. Its state is `unknown` if none has been written."""
+    try:
+        raw = read_file_in_untrusted_directory((directory / label).resolve(), STATUS_FILE)
+        return decode_json(raw, ServiceStatus)
+    except (OSError, MalformedMessageError):
+        return ServiceStatus(DeploymentReport(label, "unknown"))

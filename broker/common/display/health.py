@@ -1,0 +1,194 @@
+"""Present the broker's list of problems, and complete that of a broker of an older release."""
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from broker.common.display import standby_text
+from broker.common.duration import format_duration
+from broker.wire.deployments import Deployment
+from broker.wire.failover import StandbyListEntry, get_state_code
+from broker.wire.node import StatusView
+from broker.wire.problems import Action, HealthProblem, ProblemCode, build_problem
+
+FormatCommand = Callable[[str], str]
+_LOCAL_COMMANDS: dict[str, str] = {
+    ProblemCode.APPROVAL_PENDING: "approval list",
+    ProblemCode.CA_LOCKED: "ca unlock",
+    ProblemCode.PRIMARY_RESTRICTED: "standby promote",
+    ProblemCode.PRIMARY_SILENT: "standby list",
+}
+"""Commands that are meant for this node, and may therefore need `sudo` or `--home`."""
+
+
+def collect_health_problems(
+    view: StatusView, tick_ms: int, format_command: FormatCommand = "certmesh {}".format
+) -> tuple[HealthProblem, ...]:
+    """Return everything that needs attention. The node is healthy if this is empty.
+
+    Args:
+        view: The broker's status report.
+        tick_ms: The `failover.tick` setting.
+        format_command: Turns arguments into a command that the user can copy.
+    """
+    problems = view.problems if view.scope else _complete_older_list(view, tick_ms)
+    return tuple(_adapt_command(problem, format_command) for problem in problems)
+
+
+def summarize(problem: HealthProblem) -> str:
+    """Say what is wrong. The problem of an older node has only a text, which is shown whole."""
+    return problem.summary or problem.text
+
+
+def explain(problem: HealthProblem) -> str:
+    """Say what is wrong, with the underlying error."""
+    return ": ".join(filter(None, (summarize(problem), problem.detail)))
+
+
+def format_remedy(problem: HealthProblem) -> str:
+    """Say what to do and where, or return "" if the text of an older node says so already."""
+    action, origin = problem.action, f"on {problem.node}: " if problem.node else ""
+    if action is None:
+        return "" if problem.remedy.removeprefix(origin) in problem.text else problem.remedy
+    if action.host == problem.node:
+        return origin + replace(action, host="").text
+    return action.text
+
+
+def describe_deployment(code: str, entry: Deployment) -> HealthProblem:
+    return HealthProblem(
+        code,
+        entry.warning,
+        entry.host,
+        remedy=entry.hint,
+        summary=entry.summary or entry.problem,
+        detail=entry.detail if entry.summary else "",
+        action=entry.action,
+    )
+
+
+def is_listed_as_request(view: StatusView, entry: Deployment) -> bool:
+    """Return whether the broker lists a waiting service only as its request for approval."""
+    has_request = any(p.code == ProblemCode.APPROVAL_PENDING for p in view.problems)
+    is_listed = any(entry.warning.startswith(p.text) for p in view.problems)
+    return entry.state == "waiting" and has_request and not is_listed
+
+
+def describe_unknown_mesh(view: StatusView) -> str:
+    """Return a caveat if a standby lists all hosts but cannot vouch for them, or else ""."""
+    if view.node.role != "standby" or view.scope == "mesh":
+        return ""
+    return "the health of other hosts is unknown, because the primary has not reported it"
+
+
+def list_role_problems(
+    holders: Sequence[StandbyListEntry], powers: str, primary_silent_s: int, approvals: int
+) -> list[HealthProblem]:
+    """Describe a silent or restricted primary, unready standbys and pending approvals."""
+    problems = []
+    if primary_silent_s:
+        text = f"the primary has been offline for {format_duration(primary_silent_s)}"
+        problems.append(
+            build_problem(ProblemCode.PRIMARY_SILENT, text, Action("certmesh standby list"))
+        )
+    if powers not in standby_text.UNRESTRICTED_POWERS:
+        problems.append(_describe_restriction(powers))
+    for holder in standby_text.list_unready_standbys(holders):
+        text = f"standby {holder.host} is {standby_text.format_standby_state(holder)}"
+        action = Action(advice=holder.hint)
+        problems.append(build_problem(ProblemCode.STANDBY_NOT_READY, text, action, holder.host))
+    problems += (
+        build_problem(
+            ProblemCode.STANDBY_INCOMPLETE,
+            standby_text.format_gap(holder, gap),
+            Action(advice=gap.hint),
+            holder.host,
+        )
+        for holder in holders
+        for gap in holder.gaps
+    )
+    if approvals:
+        text = f"{approvals} waiting for approval"
+        problems.append(
+            build_problem(ProblemCode.APPROVAL_PENDING, text, Action("certmesh approval list"))
+        )
+    return problems
+
+
+def _describe_restriction(powers: str) -> HealthProblem:
+    confirm = Action("certmesh standby promote", advice="to confirm it as primary")
+    return HealthProblem(
+        ProblemCode.PRIMARY_RESTRICTED,
+        standby_text.explain_why_primary_refuses_requests(powers, confirm.command),
+        summary=standby_text.explain_why_primary_refuses_requests(powers, ""),
+        action=confirm if get_state_code(powers) == "caretaker" else None,
+    )
+
+
+def _adapt_command(problem: HealthProblem, format_command: FormatCommand) -> HealthProblem:
+    arguments = _LOCAL_COMMANDS.get(problem.code)
+    if arguments is None or problem.node:
+        return problem
+    plain, adapted = f"certmesh {arguments}", format_command(arguments)
+    text, remedy = (part.replace(plain, adapted) for part in (problem.text, problem.remedy))
+    action = problem.action
+    if action is not None:
+        action = replace(action, command=action.command.replace(plain, adapted))
+    return replace(problem, text=text, remedy=remedy, action=action)
+
+
+def _complete_older_list(view: StatusView, tick_ms: int) -> tuple[HealthProblem, ...]:
+    """Add the problems that a broker of release 0.3.0 or earlier leaves to its client."""
+    powers = "full" if view.node.storage else view.node.powers
+    silent_s = get_primary_unresponsive_duration_s(view, tick_ms)
+    problems = list_role_problems(view.standbys, powers, silent_s, view.approvals_pending)
+    if view.node.ca == "locked":
+        text = "the CA is locked and cannot issue certificates"
+        problems.insert(0, build_problem(ProblemCode.CA_LOCKED, text, Action("certmesh ca unlock")))
+    reported = [p for p in list_reported_problems(view) if p.code != ProblemCode.PRIMARY_RESTRICTED]
+    known = {(p.code, p.subject) for p in reported}
+    return (*(p for p in problems if (p.code, p.subject) not in known), *reported)
+
+
+def list_reported_problems(view: StatusView) -> tuple[HealthProblem, ...]:
+    """Return the broker's own warnings with their codes.
+
+    After an upgrade, the broker runs the older release until it is restarted, and sends no codes.
+    """
+    return view.problems or tuple(
+        HealthProblem(_classify_released_warning(text, view), text) for text in view.warnings
+    )
+
+
+def _classify_released_warning(text: str, view: StatusView) -> ProblemCode:
+    """Recognize the few warnings that callers act on, by the wording of releases without codes."""
+    powers = view.node.powers
+    if "is locked" in text and view.node.ca == "locked":
+        return ProblemCode.CA_LOCKED
+    if "been silent" in text:
+        return ProblemCode.PRIMARY_SILENT
+    if "no certificate" in text:
+        return ProblemCode.CERTIFICATE_MISSING
+    if powers not in standby_text.UNRESTRICTED_POWERS and powers in text:
+        return ProblemCode.PRIMARY_RESTRICTED
+    return ProblemCode.STATUS_UNCLASSIFIED
+
+
+def name_first_expiring_deployment(view: StatusView) -> str:
+    """Name the service or SSH server that sets `survives_until`, or return "" if a host does."""
+    if view.outage is not None:
+        return view.outage.deployment
+    if view.own is None or view.own.survives_until == view.survives_until:
+        return ""
+    for entry in view.deployments:
+        if entry.kind != "host" and entry.not_after == view.survives_until:
+            name = "SSH" if entry.kind == "ssh" else f"service {entry.name}"
+            return f"{name} on {entry.host}"
+    return ""
+
+
+def get_primary_unresponsive_duration_s(view: StatusView, tick_ms: int) -> int:
+    """Return how long the primary has not been heard from, or 0 if too short to warn about."""
+    return standby_text.get_primary_silence_if_over_threshold_s(
+        view.standbys, view.node.host, tick_ms, view.now
+    )

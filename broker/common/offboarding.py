@@ -1,0 +1,261 @@
+"""Choose and end a person's access. The broker runs this, or the CLI if the primary cannot.
+
+A similar name may be somebody else's, and most revocations are permanent. Access therefore ends
+only if the person owns it, or the operator typed its exact name or confirmed that one entry.
+"""
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from broker.common.display import revocation_report
+from broker.common.errors import ConflictError, MeshError, NotFoundError
+from broker.common.text import truncate
+from broker.wire import end_access as wire
+from broker.wire.access import AccessKind
+from broker.wire.api import APIRequest, R
+from broker.wire.enforcement import Access, AccessView, ListAccess
+from broker.wire.guests import RevokeGuest
+from broker.wire.hostname import is_dns_name
+from broker.wire.login import BlockPerson
+from broker.wire.problems import Problem, ProblemCode
+from broker.wire.ssh import NAME_PATTERN, RevokeSSHUser
+from broker.wire.tokens import RevokeToken
+
+PROBLEM_LENGTH_MAX = 1_000
+_REMOTE_KINDS = (AccessKind.DEVICE, AccessKind.SIGN_IN)
+"""What a token or session may end. The routes that revoke the other kinds refuse them too."""
+_PERSONAL_KINDS = (*_REMOTE_KINDS, AccessKind.SSH_USER, AccessKind.TOKEN)
+_SHORTFALLS = (ProblemCode.ACCESS_REMAINS, ProblemCode.SSH_KEYS_NOT_REVOKED)
+
+
+class Primary(Protocol):
+    def call(self, request: APIRequest[R]) -> R:
+        """Search for access, or revoke one entry."""
+
+    def count_changes(self) -> int:
+        """Return a number that grows whenever a revocation takes effect."""
+
+    def is_fatal(self, error: MeshError, /) -> bool:
+        """Return whether an error fails the whole request instead of one entry."""
+
+    def has_ssh_user(self, name: str) -> bool:
+        """Return whether an unrevoked SSH key has this label."""
+
+    def has_holder(self, name: str) -> bool:
+        """Return whether a device, service or host has this name."""
+
+
+def end_access(primary: Primary, request: wire.EndAccess) -> wire.EndAccessAnswer:
+    plan = _plan(primary, request)
+    _require_exact_blocks(primary, plan.access)
+    if request.dry_run:
+        return plan
+    if unknown := set(request.keep) - _names(plan.kept):
+        raise NotFoundError(
+            f"cannot keep {min(unknown)[:80]!r}, which matches no access; nothing was revoked",
+            hint="check the spelling: certmesh access list",
+        )
+    return _carry_out(primary, request, plan)
+
+
+def _names(entries: Iterable[Access]) -> set[str]:
+    return {one.name for one in entries}
+
+
+def _of_kind(entries: Iterable[Access], *kinds: AccessKind) -> tuple[Access, ...]:
+    return tuple(one for one in entries if one.kind in kinds)
+
+
+def _list_typed_names(request: wire.EndAccess) -> set[str]:
+    person = request.person
+    return {person.lower() if "@" in person else person, person, *request.also}
+
+
+def _is_chosen(request: wire.EndAccess, access: Access) -> bool:
+    if request.confirmed is not None:
+        return access.key in request.confirmed
+    return _is_certain(request, access)
+
+
+def _is_certain(request: wire.EndAccess, access: Access) -> bool:
+    return access.match == "owned" or access.name in _list_typed_names(request)
+
+
+def _disown(access: Access) -> Access:
+    """A name in `also` stands for itself, not for everything that a person of that name owns."""
+    return replace(access, match="similar") if access.match == "owned" else access
+
+
+def _plan(primary: Primary, request: wire.EndAccess) -> wire.EndAccessAnswer:
+    view = primary.call(ListAccess(request.person))
+    own = [*view.access, *_list_sign_ins(view, request)]
+    matches = list(own)
+    for name in filter(None, request.also):
+        matches += map(_disown, primary.call(ListAccess(name)).access)
+    matches = revocation_report.merge_access(matches)
+    if len(matches) > wire.ENTRIES_MAX:
+        raise ConflictError(
+            f"more than {wire.ENTRIES_MAX} entries match; nothing was revoked",
+            hint="give fewer names at a time",
+        )
+    found = [one for one in matches if one.name not in request.keep]
+    personal = _of_kind(found, *_PERSONAL_KINDS)
+    allowed = _REMOTE_KINDS if request.by_token_or_session else _PERSONAL_KINDS
+    chosen = tuple(one for one in _of_kind(found, *allowed) if _is_chosen(request, one))
+    lost = list(_iter_unrecorded(primary, view, request, chosen))
+    forbidden = tuple(
+        one for one in (*personal, *lost) if one.kind not in allowed and _is_certain(request, one)
+    )
+    unmatched = _list_unmatched(request, own, personal)
+    may_sign_in = view.has_sign_in and not _of_kind(found, AccessKind.SIGN_IN)
+    return wire.EndAccessAnswer(
+        request.person,
+        chosen,
+        unrecorded=_of_kind(lost, *allowed),
+        similar=tuple(one for one in personal if one not in chosen + forbidden),
+        forbidden=forbidden,
+        servers=_of_kind(found, AccessKind.HOST, AccessKind.SERVICE),
+        kept=tuple(one for one in matches if one.name in request.keep),
+        unmatched=unmatched,
+        may_sign_in=may_sign_in,
+        blocked=view.blocked,
+        gap=view.gap,
+        needs_attention=bool(unmatched) or may_sign_in,
+        allowed_kinds=allowed,
+        sessions=_of_kind(found, AccessKind.SESSION),
+    )
+
+
+def _list_unmatched(
+    request: wire.EndAccess, own: list[Access], personal: tuple[Access, ...]
+) -> tuple[str, ...]:
+    """A match for a name in `also` does not hide that the person's own name was mistyped."""
+    names = sorted(set(request.also) - _names(personal))
+    if _names(own) <= set(request.keep):
+        names.insert(0, request.person)
+    return tuple(dict.fromkeys(names))
+
+
+def _list_sign_ins(view: AccessView, request: wire.EndAccess) -> list[Access]:
+    """Return the named people who hold no certificate: they are blocked, or have not signed in."""
+    labels = sorted(_list_typed_names(request).intersection(view.blocked))
+    address, kind = request.person.lower(), AccessKind.SIGN_IN
+    known = _names(_of_kind(view.access, kind, AccessKind.SERVICE)).union(view.blocked)
+    # An address that matches nothing at all is more likely a typing error.
+    if view.has_sign_in and view.access and address not in known and "@" in address:
+        labels.append(address)
+    return [
+        Access("person", label, f"login block {shlex.quote(label)}", kind=kind, match="exact")
+        for label in labels
+    ]
+
+
+def _iter_unrecorded(
+    primary: Primary, view: AccessView, request: wire.EndAccess, chosen: tuple[Access, ...]
+) -> Iterator[Access]:
+    """Yield what the CA may have issued under the typed names, and then lost.
+
+    A name that is in use is left out: it is either chosen already, or must not end.
+    """
+    people = _names(_of_kind(chosen, AccessKind.SIGN_IN))
+    for name in sorted(_list_typed_names(request) - set(request.keep)):
+        # Revoking an address as an SSH user also blocks it, so it must have matched.
+        may_revoke_ssh = view.has_ssh and ("@" not in name or name in people)
+        if view.gap.is_open and may_revoke_ssh and _is_unused_ssh_label(primary, name):
+            command, kind = f"ssh revoke {name} --force", AccessKind.SSH_USER
+            yield Access("unrecorded SSH user", name, command, kind=kind, match="exact")
+        if view.gap.is_permanent and _is_unused_device_name(primary, name):
+            command, kind = f"guest revoke {name} --force", AccessKind.DEVICE
+            yield Access("unrecorded device", name, command, kind=kind, match="exact")
+
+
+def _is_unused_ssh_label(primary: Primary, name: str) -> bool:
+    return re.fullmatch(NAME_PATTERN, name) is not None and not primary.has_ssh_user(name)
+
+
+def _is_unused_device_name(primary: Primary, name: str) -> bool:
+    return is_dns_name(name) and name.islower() and not primary.has_holder(name)
+
+
+def _require_exact_blocks(primary: Primary, chosen: tuple[Access, ...]) -> None:
+    """A block covers every account that has used the name, so all of them must be chosen."""
+    people = _names(_of_kind(chosen, AccessKind.SIGN_IN))
+    for name in sorted(people):
+        trial = BlockPerson(name, force=True, dry_run=True)
+        accounts = primary.call(trial).accounts or ()
+        for other in sorted(set(accounts) - people):
+            trial = BlockPerson(other, dry_run=True)
+            if primary.call(trial).changed:
+                raise ConflictError(
+                    f"blocking {name} would also block {other}, who has used that name; "
+                    "nothing was revoked",
+                    hint=f"repeat this with --also {shlex.quote(other)}; if that is someone else, "
+                    f"then run: certmesh login unblock {shlex.quote(other)}",
+                )
+
+
+def _carry_out(
+    primary: Primary, request: wire.EndAccess, plan: wire.EndAccessAnswer
+) -> wire.EndAccessAnswer:
+    """Revoke each entry. One that fails is reported, and does not spare the others."""
+    ended, problems, changed = [], [], False
+    for one in (*plan.access, *plan.unrecorded):
+        changes_before = primary.count_changes()
+        try:
+            problem = _revoke(primary, request, one, force=one in plan.unrecorded)
+        except MeshError as error:
+            if primary.is_fatal(error):
+                raise
+            problem = None if error.already else _describe_failure(one, error)
+        was_blocked = one.kind is AccessKind.SIGN_IN and one.name in plan.blocked
+        changed |= primary.count_changes() > changes_before and not was_blocked
+        if problem is not None:
+            problems.append(replace(problem, text=truncate(problem.text, PROBLEM_LENGTH_MAX)))
+        if one in plan.access and (problem is None or problem.code not in _SHORTFALLS):
+            ended.append(one)
+    codes = [one.code for one in problems]
+    has_account = len(plan.access) > codes.count(ProblemCode.LOGIN_BLOCK_UNMATCHED)
+    fell_short = any(code in _SHORTFALLS for code in codes)
+    return replace(
+        plan,
+        ended=tuple(ended),
+        problems=tuple(problems),
+        changed=changed,
+        has_match=has_account and ProblemCode.ACCESS_REMAINS not in codes,
+        needs_attention=plan.needs_attention or plan.gap.is_open or fell_short,
+    )
+
+
+def _describe_failure(access: Access, error: MeshError) -> Problem:
+    text = f"cannot revoke the {access.what} {access.name}: {error.detail}"
+    text += f"; {error.hint}" if error.hint else ""
+    return Problem(ProblemCode.ACCESS_REMAINS, text, access.name)
+
+
+def _revoke(
+    primary: Primary, request: wire.EndAccess, access: Access, *, force: bool
+) -> Problem | None:
+    """Revoke one entry as its own route would, and return what that does not cover."""
+    name, reason, operator = access.name, request.reason, request.operator
+    match access.kind:
+        case AccessKind.SIGN_IN:
+            block = BlockPerson(name, reason, force=True, operator=operator)
+            if primary.call(block).accounts == ():
+                return revocation_report.describe_unmatched_block(name)
+        case AccessKind.SSH_USER:
+            user = RevokeSSHUser(name, reason=reason, operator=operator, force=force)
+            answer = primary.call(user)
+            return revocation_report.describe_ssh_omission(answer, name)
+        case AccessKind.DEVICE:
+            device = RevokeGuest(name, reason, operator, force=force)
+            primary.call(device)
+        case AccessKind.TOKEN:
+            token = RevokeToken(name, operator)
+            primary.call(token)
+        case _:
+            raise AssertionError(f"a {access.kind} is not personal access")
+    return None

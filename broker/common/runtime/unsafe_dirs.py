@@ -1,0 +1,97 @@
+"""Reject paths that another user could have created in a world-writable directory.
+
+In a directory such as /tmp, any user can create a name first. That user then controls the directory
+whatever its mode, or can make it a symlink. Every path component inside a world-writable directory
+must therefore be owned by root or by the current user.
+"""
+
+import errno
+import os
+import stat
+from pathlib import Path
+
+from broker.common.errors import SettingsError
+from broker.common.runtime.paths import Paths
+from broker.wire.reasons import Reason
+
+ROOT_UID = 0
+SYMLINKS_MAX = 40
+UNTRUSTED_BYTES_MAX = 1 << 20
+
+
+def reject_path_other_users_could_create(path: Path) -> None:
+    """Raise `SettingsError` if another user could have created any component of `path`."""
+    absolute = Path(os.path.abspath(path))  # noqa: PTH100 (symlinks must not be resolved)
+    for part in (*reversed(absolute.parents), absolute):
+        try:
+            status, parent_status = part.lstat(), part.parent.stat()
+        except OSError:  # missing or inaccessible: opening the path reports that
+            return
+        trusted = status.st_uid in (ROOT_UID, os.geteuid())
+        if parent_status.st_mode & stat.S_IWOTH and not trusted:
+            kind = "link" if stat.S_ISLNK(status.st_mode) else "directory"
+            raise SettingsError(
+                f"{part} is a {kind} owned by uid {status.st_uid} in a world-writable directory",
+                hint=f"choose another path, or check who created it (ls -ld {part}) and remove it",
+                reason=Reason.FILE_UNSAFE_DIRECTORY,
+            )
+
+
+def reject_dirs_other_users_could_create(paths: Paths) -> None:
+    """Apply `reject_path_other_users_could_create` to each of a node's directories."""
+    for directory in (paths.home, paths.log, paths.run, paths.data):
+        reject_path_other_users_could_create(directory)
+
+
+def open_directory_safely(path: Path) -> int:
+    """Open a directory for use as `dir_fd`, following only symlinks that no other user controls.
+
+    A symlink is followed only if root or the current user owns both it and its directory. Each
+    component is opened relative to the previous one, so none can be swapped after its check.
+
+    Raises:
+        PermissionError: The path has a symlink that another user could have placed there.
+        OSError: The directory cannot be opened.
+    """
+    trusted = {ROOT_UID, os.geteuid()}
+    remaining, symlinks = list(path.absolute().parts), 0
+    descriptors = [os.open("/", os.O_PATH)]
+    try:
+        while remaining:
+            name, parent = remaining.pop(0), descriptors[-1]
+            descriptors.append(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent))
+            status = os.fstat(descriptors[-1])
+            if not stat.S_ISLNK(status.st_mode):
+                continue
+            if not {status.st_uid, os.fstat(parent).st_uid} <= trusted:
+                message = f"{name!r} in {path} is a symlink that another user controls"
+                raise PermissionError(f"{message}; use the directory's real path")
+            symlinks += 1
+            if symlinks > SYMLINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+            remaining[:0] = Path(os.readlink("", dir_fd=descriptors[-1])).parts
+            os.close(descriptors.pop())
+        return os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=descriptors[-1])
+    except (FileNotFoundError, NotADirectoryError) as error:
+        error.filename = str(path)
+        raise
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)
+
+
+def read_file_in_untrusted_directory(directory: Path, name: str) -> bytes:
+    """Read the start of a file, or return b"" if it is missing or is not a regular file.
+
+    Raises the errors of `open_directory_safely`.
+    """
+    directory_fd = open_directory_safely(directory)
+    try:
+        flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+        with os.fdopen(os.open(name, flags, dir_fd=directory_fd), "rb") as file:
+            is_regular = stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+            return file.read(UNTRUSTED_BYTES_MAX) if is_regular else b""
+    except OSError:
+        return b""
+    finally:
+        os.close(directory_fd)

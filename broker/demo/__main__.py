@@ -1,8 +1,0 @@
-"""`python -m broker.demo`: run the demo without the rest of the CLI."""
-
-import sys
-
-from broker.demo import main
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

@@ -1,1 +1,0 @@
-"""Operator requests about certificates of any holder."""

@@ -1,0 +1,1 @@
+"""An operator's changes to the CA: rollover, reissue, unlock methods and the recovery kit."""

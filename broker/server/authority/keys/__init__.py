@@ -1,0 +1,1 @@
+"""The CA's keys and certificates, on disk and in memory."""

@@ -1,0 +1,1 @@
+"""Who may have which name, and the policy that says so."""

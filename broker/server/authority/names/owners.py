@@ -1,0 +1,113 @@
+"""Look up and record who owns a device, an SSH user or an API token.
+
+An owner grants nothing. It only selects what ends with a person's access.
+"""
+
+import shlex
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from broker.common.errors import ConflictError, MalformedMessageError
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers import standby_levels
+from broker.server.ledger.ledger import Ledger
+from broker.wire.access import KIND_NOUNS, AccessKind
+from broker.wire.facts import OwnerSet
+
+PERSON_BYTES_MAX = 253
+
+
+class Credential(NamedTuple):
+    """All that one revocation by name ends, such as the keys of an SSH user.
+
+    `people` has several owners only if both sides of a split brain used the name.
+    """
+
+    kind: AccessKind
+    name: str
+    ids: tuple[str, ...]
+    people: frozenset[str]
+    is_unconfirmed: bool
+
+    @property
+    def person(self) -> str:
+        return min(self.people) if len(self.people) == 1 else ""
+
+
+def normalize(person: str) -> str:
+    return person.strip().lower()
+
+
+def parse(person: str) -> str:
+    """Return an owner's name as it is stored. It must be usable as an argument and in a path."""
+    name = normalize(person)
+    is_text = name[:1].isalnum() and name.isprintable() and "/" not in name
+    if person and not (is_text and len(name.encode()) <= PERSON_BYTES_MAX):
+        raise MalformedMessageError(
+            f"{person[:80]!r} is not a valid owner",
+            hint="use a name or an email address that starts with a letter or digit, has no slash "
+            f"and is at most {PERSON_BYTES_MAX} bytes long",
+        )
+    return name
+
+
+def list_active(ledger: Ledger, kind: AccessKind, now: int, name: str = "") -> list[Credential]:
+    """Return the credentials of one kind, or only the one with this name."""
+    ids: dict[str, list[str]] = {}
+    for label, credential_id in _list_ids(ledger, kind, now, name):
+        if name in {"", label}:
+            ids.setdefault(label, []).append(credential_id)
+    credentials = []
+    for label, group in sorted(ids.items()):
+        records = [one for one in map(ledger.get_owner, group) if one and one.person]
+        people = frozenset(one.person for one in records)
+        is_unconfirmed = any(one.is_unconfirmed for one in records)
+        credentials.append(Credential(kind, label, tuple(group), people, is_unconfirmed))
+    return credentials
+
+
+def _list_ids(ledger: Ledger, kind: AccessKind, now: int, text: str) -> Iterable[tuple[str, str]]:
+    """Return the names and IDs of at least those credentials whose name contains `text`."""
+    if kind == AccessKind.DEVICE:
+        return [(g.label, g.guest_id) for g in ledger.search_active_guests(text) if not g.owner]
+    if kind == AccessKind.TOKEN:
+        return [(row.name, row.token_id) for row in ledger.list_active_api_tokens(now)]
+    # A key outlives its certificates, because it may also be in authorized_keys.
+    keys = {(row.label, row.key_hash) for row in ledger.search_ssh_user_certificates(text)}
+    return sorted((label, key) for label, key in keys if not ledger.is_ssh_key_revoked("user", key))
+
+
+def check(node: NodeState, kind: AccessKind, name: str, person: str, now: int) -> None:
+    """Check the owner in a request that creates or renews a credential, before it writes anything.
+
+    Such a request needs fewer rights than `SetOwner`, so it never changes an existing owner.
+    """
+    if not (person := parse(person)):
+        return
+    for existing in list_active(node.ledger, kind, now, name):
+        if existing.person != person:
+            state = "another owner" if existing.people else "no owner"
+            raise ConflictError(
+                f"the {KIND_NOUNS[kind]} {name} already exists and has {state}",
+                hint="choose another name, or first run: certmesh access set-owner "
+                f"{shlex.join((name, person))} --kind {kind}",
+            )
+    require_support(node)
+
+
+def require_support(node: NodeState) -> None:
+    standby_levels.require_support(node, "owners", OwnerSet)
+
+
+def assign(
+    ledger: Ledger, batch: Batch, kind: AccessKind, name: str, person: str, operator: str
+) -> None:
+    """Give a new credential its owner, after `check`. A further SSH key gets its user's owner."""
+    if not person and kind != AccessKind.SSH_USER:
+        return
+    for credential in list_active(ledger, kind, batch.now, name):
+        owner = normalize(person) or credential.person
+        for credential_id in credential.ids:
+            if owner and ledger.get_owner(credential_id) is None:
+                batch.append(OwnerSet(credential_id, KIND_NOUNS[kind], name, owner), operator)

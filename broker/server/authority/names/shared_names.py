@@ -1,0 +1,144 @@
+"""The exceptions that members' services have from the rule that a name has one holder.
+
+A server may have exactly the same name as its own host, or as another server on any host. Wildcards
+over a host's names, client certificates and other guests have no such exception.
+
+An operator must consent if the other service is on another host, or if the host is a key holder.
+There the service's key also passes for the ACME, sign-in and dashboard ports, whose clients check
+only the name. Nodes tell the two apart, because a service's certificate has a single key usage.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from broker.common.errors import NameNotAllowedError
+from broker.server.authority.names import name_registry
+from broker.server.authority.names.name_registry import NameClaim
+from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers import standby_levels
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.rows import GuestRow, MemberRow
+from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.facts import GuestCreated, GuestNamesChanged
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+
+
+class Sharing(NamedTuple):
+    """A service's name that `member` has too, itself or in its service `other`."""
+
+    name: str
+    member: MemberRow
+    other: str
+    needs_consent: bool
+
+    def describe(self) -> str:
+        host = self.member.host
+        if self.other:
+            return f"{self.name} would be shared with the service {self.other} on {host}"
+        if self.needs_consent:
+            return (
+                f"{self.name} would be shared with the key holder {host}, so the service's key "
+                "could impersonate its ACME, sign-in and dashboard ports"
+            )
+        return f"{self.name} is also a name of {host} itself"
+
+
+def may_share(ledger: Ledger, guest: GuestRow, name: str, other: NameClaim) -> bool:
+    """Return whether `guest` can have a name despite a conflicting claim, given any consent."""
+    if not guest.is_server_of_member or other.name != name:
+        return False
+    if other.basis == "granted":
+        service = ledger.get_guest(other.holder_id)
+        return service is not None and service.is_server_of_member
+    return other.holder_id == guest.owner
+
+
+def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> list[Sharing]:
+    """Return with whom a guest would share new names, which have passed the other checks.
+
+    Raises:
+        NameNotAllowedError: An older node would take the service for its host.
+        StandbyTooOldError: After a failover, an older standby would refuse the renewals.
+    """
+    found = list(_iter_sharings(node, guest, added, now)) if guest.is_server_of_member else []
+    if found:
+        standby_levels.require_support(node, "shared names", GuestCreated, "shared")
+    for one in found:
+        if one.name == one.member.endpoint.server_name and (old := _find_old_member(node)):
+            raise NameNotAllowedError(
+                f"hosts know {one.member.host} as {one.name!r}, and {old} runs an older release "
+                "that would take the service for that host",
+                hint=f"upgrade certmesh on {old} and restart it, or choose another name",
+            )
+    return found
+
+
+def _iter_sharings(
+    node: NodeState, guest: GuestRow, names: Iterable[str], now: int
+) -> Iterator[Sharing]:
+    ledger, mesh = node.ledger, node.require_key_holder_role()
+    owner = ledger.member(guest.owner)
+    assert owner is not None
+    for name in names:
+        claim = NameClaim("granted", guest.guest_id, guest.label, name)
+        others = list(name_registry.find_conflicting_name_claims(ledger, mesh, claim, now))
+        if name in owner.endpoint.addresses or any(not other.is_guest for other in others):
+            yield Sharing(name, owner, "", owner.role != "member" or bool(owner.nominated))
+        for other in others:
+            service = ledger.get_guest(other.holder_id)
+            if service is not None and (member := ledger.member(service.owner)) is not None:
+                yield Sharing(name, member, service.service, service.owner != guest.owner)
+
+
+def require_consent(found: list[Sharing], *, share: bool) -> tuple[str, ...]:
+    """Return the shared names to journal, or raise `NameNotAllowedError` if consent is missing."""
+    if not share and (first := next((one for one in found if one.needs_consent), None)):
+        raise NameNotAllowedError(
+            first.describe(), hint="to allow that, repeat the command with --share"
+        )
+    return tuple(dict.fromkeys(one.name for one in found))
+
+
+def require_none_with_services(ledger: Ledger, member: MemberRow) -> None:
+    """Raise `NameNotAllowedError` if a future key holder shares a name with its own service."""
+    for guest in ledger.list_guests_owned_by_member(member.member_id):
+        if names := set(guest.names) & {*member.sans, *member.endpoint.addresses}:
+            sharing = Sharing(min(names), member, "", needs_consent=True)
+            raise NameNotAllowedError(
+                f"service {guest.service}: {sharing.describe()}",
+                hint=f"to allow that: certmesh standby nominate {member.host} --share",
+            )
+
+
+def was_intended(ledger: Ledger, claim: NameClaim, other: NameClaim) -> bool:
+    """Return whether either claim was granted as a shared name, so that a merge keeps both."""
+    for one, rival in ((claim, other), (other, claim)):
+        guest = ledger.get_guest(one.holder_id)
+        if guest is not None and may_share(ledger, guest, one.name, rival):
+            for _, _, fact in ledger.list_name_and_account_change_records(guest.guest_id):
+                if isinstance(fact, GuestCreated | GuestNamesChanged) and one.name in fact.shared:
+                    return True
+    return False
+
+
+def iter_warnings(node: NodeState) -> Iterator[Problem]:
+    """Warn if an older node has joined since a service got the name by which nodes know a host."""
+    ledger = node.ledger
+    # Only key holders connect to other members, and they cannot be that old.
+    for holder in ledger.list_ca_key_holders():
+        services = ledger.list_guests_granted_name(holder.endpoint.server_name)
+        if services and (old := _find_old_member(node)):
+            yield build_problem(
+                ProblemCode.SERVICE_PASSES_FOR_NODE,
+                f"{old} runs an older release, which would take the service {services[0].service} "
+                f"for the host {holder.host}",
+                Action(advice=f"upgrade certmesh on {old}"),
+                old,
+            )
+            return
+
+
+def _find_old_member(node: NodeState) -> str:
+    members = node.ledger.list_active_members()
+    old = (m.host for m in members if standby_levels.get_member_level(node, m) < ROOT_KEY_LEVEL)
+    return next(old, "")

@@ -1,0 +1,1 @@
+"""Decide what is revoked, and record it in the journal."""

@@ -1,0 +1,1 @@
+"""Unlock the CA, and sign certificates, CRLs and trust bundles."""

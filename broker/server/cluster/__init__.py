@@ -1,0 +1,1 @@
+"""Keep the CA alive beyond one machine: failover, replication, backups and the audit log."""

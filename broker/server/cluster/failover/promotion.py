@@ -1,0 +1,208 @@
+"""Operator commands for failover: promote a standby, confirm a takeover, or step down."""
+
+from broker.common.errors import CALockedError, ConflictError, NotPrimaryError, WithheldError
+from broker.server.cluster.failover import fencing, post_restore, recovery_reviews
+from broker.server.cluster.failover.handover import (
+    choose_standby_for_handover,
+    prepare_for_shutdown,
+    start_handover,
+)
+from broker.server.cluster.failover.role import (
+    apply_election_phase_change,
+    save_election_state_if_changed,
+)
+from broker.server.cluster.failover.state import FailoverState
+from broker.server.cluster.failover.takeover import (
+    apply_election_effects,
+    journal_end_of_caretaker_mode,
+)
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.rules.election.phases import Phase
+from broker.wire.events import RoleChanged
+from broker.wire.failover import (
+    PromoteNode,
+    PromotionAnswer,
+    StepDown,
+    StepDownAnswer,
+    get_state_code,
+)
+from broker.wire.ids import Service
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True, forward=False)
+def promote_this_node(
+    failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
+) -> PromotionAnswer:
+    """Promote this node: ask a live primary to hand over, or replace an unresponsive one.
+
+    Raises:
+        ConflictError: This node is already an unrestricted primary.
+        CALockedError: The CA key is locked.
+        WithheldError: This node is not ready. `force` overrides only an outdated journal.
+        NotPrimaryError: This node is not a key holder.
+    """
+    node = failover.node
+    election = node.election
+    if election is None or node.role not in {"primary", "standby"}:
+        raise NotPrimaryError(
+            f"{node.host} does not have the CA key",
+            hint=f"on the primary: certmesh standby nominate {node.host}",
+        )
+    if failover.restored is not None and failover.restored.promotion_blocked_reason:
+        return _promote_restored_node(failover, batch, caller, request)
+    if node.fenced_by:
+        return _overrule_fence(failover, batch, caller, request)
+    inputs = node.get_election_inputs()
+    if node.role == "primary":
+        if get_state_code(election.restriction(inputs, caller.now_ms)) == "isolated":
+            return _confirm_isolated_primary(failover, batch, request)
+        return _end_restricted_primary_mode(failover, batch, request)
+    reason = election.explain_unready_standby(inputs)
+    if reason == "locked":
+        raise CALockedError(f"the CA key on {node.host} is locked", hint="certmesh ca unlock")
+    if reason and (reason == inputs.unready or not request.force):
+        raise WithheldError(
+            f"{node.host} cannot take over: {reason}",
+            hint="only if that host is gone for good: certmesh standby promote --force"
+            if failover.ledger.is_shared
+            else "if the primary is running: certmesh standby sync; if it is gone for good, "
+            f"{recovery_reviews.describe_forced_takeover(node)}: certmesh standby promote --force",
+        )
+    silent_ms = election.silent_ms(caller.now_ms)
+    is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force
+    leader = election.leader.host if election.leader else "the primary"
+    if leader == node.host:
+        detail = f"{leader} gave up the primary role, and no other host is known to have taken it"
+    elif is_alive:
+        detail = f"{leader} responded a moment ago, and is asked to hand over"
+    else:
+        detail = f"{leader} is not responding"
+    if request.dry_run:
+        return PromotionAnswer("would", election.highest_term + 1, detail)
+    election.request_promotion(caller.now_ms, force=request.force)
+    apply_election_effects(failover, batch, election.tick(inputs, caller.now_ms), caller.now_ms)
+    batch.publish(RoleChanged(node.role, node.term))
+    outcome = "promoted" if node.is_active_primary else "asked"
+    return PromotionAnswer(
+        outcome, election.term if node.is_active_primary else election.highest_term, detail
+    )
+
+
+@handler(by=frozenset({Service.CONSOLE, Service.WATCHDOG}), remembered=True, forward=False)
+def step_down(
+    failover: FailoverState, batch: Batch, caller: Caller, request: StepDown
+) -> StepDownAnswer:
+    """Hand the primary role over to a ready standby, or prepare any node for its shutdown.
+
+    Raises:
+        NotPrimaryError: This node is not the active primary.
+        ConflictError: The requested standby is not ready, or none is.
+    """
+    if request.closing:
+        successor = prepare_for_shutdown(failover, batch, caller.now_ms)
+    else:
+        failover.node.require_active_primary_role()
+        successor = choose_standby_for_handover(failover, request.successor, caller.now_ms)
+        cause = f"requested by {request.operator}"
+        start_handover(failover, batch, successor, cause, caller.now_ms)
+    return StepDownAnswer(successor, failover.ledger.term)
+
+
+def _overrule_fence(
+    failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
+) -> PromotionAnswer:
+    node, reason = failover.node, failover.node.explain_fence()
+    if fencing.is_abandoned(node, caller.now_ms):
+        raise WithheldError(
+            f"{node.host} cannot take over: {reason}, and no member contacts it; members never "
+            "follow a host that they know to be revoked",
+            hint="if the members are only offline, start one; if the CA survives nowhere else, "
+            "restore a backup on a new machine, which recovers the members and their revocations: "
+            "certmesh backup restore FILE --kit-file KIT",
+        )
+    if not request.force:
+        raise WithheldError(
+            f"{node.host} cannot take over: {reason}",
+            hint=f"only if {node.fenced_by} was stolen, or the CA survives nowhere else, "
+            "because you must then repeat the revocations made there: "
+            "certmesh standby promote --force",
+        )
+    if request.dry_run:
+        return PromotionAnswer("would", node.term, f"{reason}, which is ignored")
+    fencing.overrule(failover, batch)
+    if node.role == "standby":
+        return promote_this_node(failover, batch, caller, request)
+    assert node.election is not None
+    _allow_changes_while_isolated(failover, batch)
+    effects = node.election.tick(node.get_election_inputs(), caller.now_ms)
+    apply_election_effects(failover, batch, effects, caller.now_ms)
+    outcome = "promoted" if node.is_active_primary else "asked"
+    return PromotionAnswer(outcome, node.term, f"{reason}, which is ignored")
+
+
+def _promote_restored_node(
+    failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
+) -> PromotionAnswer:
+    """Promote a restored node after the operator confirms that the last primary is gone.
+
+    `force` neither overrides a primary that answers nor skips the poll.
+    """
+    restore, election = failover.restored, failover.node.election
+    assert restore is not None
+    assert election is not None
+    verdict, detail = restore.poll.decision_on_resuming_as_primary, restore.poll.status_text
+    if verdict in {"asking", "led"} or not request.force:
+        hint = (
+            ("wait until all members have been polled")
+            if verdict == "asking"
+            else "certmesh status"
+        )
+        if verdict == "silent":
+            hint = "if that primary is permanently gone: certmesh standby promote --force"
+        raise WithheldError(
+            f"{failover.node.host} was {restore.promotion_blocked_reason}", hint=hint
+        )
+    if request.dry_run:
+        return PromotionAnswer("would", election.highest_term + 1, detail)
+    post_restore.resume_as_primary(failover, batch, request.operator, caller.now_ms)
+    _allow_changes_while_isolated(failover, batch)
+    return PromotionAnswer("promoted", election.term, detail)
+
+
+def _confirm_isolated_primary(
+    failover: FailoverState, batch: Batch, request: PromoteNode
+) -> PromotionAnswer:
+    election = failover.node.election
+    assert election is not None
+    detail = "the restrictions of an isolated primary are lifted for this outage"
+    if request.dry_run:
+        return PromotionAnswer("would", election.term, detail)
+    reason = f"confirmed by {request.operator} while isolated"
+    journal_end_of_caretaker_mode(failover, batch, reason, request.operator)
+    _allow_changes_while_isolated(failover, batch)
+    return PromotionAnswer("confirmed", election.term, detail)
+
+
+def _allow_changes_while_isolated(failover: FailoverState, batch: Batch) -> None:
+    """Every promotion by an operator confirms that no other primary should be running."""
+    assert failover.node.election is not None
+    failover.node.election.confirm_isolated_primary()
+    save_election_state_if_changed(failover, batch)
+
+
+def _end_restricted_primary_mode(
+    failover: FailoverState, batch: Batch, request: PromoteNode
+) -> PromotionAnswer:
+    election = failover.node.election
+    assert election is not None
+    if election.phase is not Phase.CARETAKING:
+        raise ConflictError(f"{failover.node.host} is already the primary", already=True)
+    if request.dry_run:
+        return PromotionAnswer("would", election.term, "the caretaker restrictions are lifted")
+    change = election.end_restricted_primary_mode(f"confirmed by {request.operator}")
+    apply_election_phase_change(failover, batch, change)
+    journal_end_of_caretaker_mode(failover, batch, change.detail, request.operator)
+    save_election_state_if_changed(failover, batch)
+    return PromotionAnswer("confirmed", election.term)

@@ -1,0 +1,86 @@
+"""Keep a review open for each service that a restore revoked with its host's old identity.
+
+The server may still present the revoked certificate, and no other view lists the service any more.
+"""
+
+import hashlib
+from collections.abc import Sequence
+
+from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
+from broker.common.units import Millis
+from broker.server.cluster.failover.restored_identity import ACTOR
+from broker.server.cluster.failover.state import FailoverState
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
+from broker.server.ledger.rows import ConflictReviewRow
+from broker.wire.facts import MergeConflict, MergeConflictReviewed
+from broker.wire.facts_failover import RESTORED_SERVICE_RULE
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.replacement import ReplacementStep, ServiceSteps, format_step
+
+SERVICES_LISTED_MAX = 5
+REVIEWS_SCANNED_MAX = 500
+
+
+def open_reviews(
+    failover: FailoverState, batch: Batch, old_id: str, services: Sequence[ServiceSteps]
+) -> None:
+    """Call this after applying the members' revocations, and before revoking `old_id`."""
+    assert failover.restored is not None
+    is_host_active = (
+        make_key(MEMBER_KIND, old_id) not in failover.restored.poll.evidence.revocations
+    )
+    for steps in services:
+        if is_host_active and failover.ledger.find_service(old_id, steps.service) is None:
+            continue  # it alone was revoked after the backup, which another review reports
+        subject = f"{steps.service}@{failover.node.host}"
+        review_id = hashlib.sha256(f"{subject} {failover.ledger.head.hash}".encode()).hexdigest()
+        grant, deploy = _format_to_fit(steps.grant), _format_to_fit(steps.deploy)
+        review = MergeConflict(review_id[:32], RESTORED_SERVICE_RULE, subject, grant, deploy)
+        batch.append(review, ACTOR)
+
+
+def close_finished_reviews(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
+    """On the restored primary, close the review of each service that is deployed again."""
+    node, ledger = failover.node, failover.ledger
+    if failover.restored is None or node.election is None or not node.is_active_primary:
+        return
+    if node.handover or node.election.write_blocker(node.get_election_inputs(), now_ms):
+        return
+    for row in ledger.reviews(REVIEWS_SCANNED_MAX):
+        service, _, host = row.subject.rpartition("@")
+        member = ledger.member_by_host(host) if row.rule == RESTORED_SERVICE_RULE else None
+        if member is None or ledger.find_service(member.member_id, service) is None:
+            continue
+        report = node.deployments.find_report(member.member_id, service)
+        if report is not None and report.serial:  # from now on, status watches the deployment
+            batch.append(MergeConflictReviewed(row.review_id), ACTOR)
+
+
+def describe(row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
+    """Return the summary and advice that `certmesh review` shows."""
+    service, _, host = row.subject.rpartition("@")
+    summary = (
+        f"restoring {host} revoked the certificate of its service {service}, and nothing renews "
+        f"it; `certmesh host show {host}` lists the steps for the whole host, or for this service "
+        f"alone, run these commands on {host}"
+    )
+    return summary, (row.kept, row.lost)
+
+
+def build_warning(subjects: Sequence[str]) -> Problem:
+    return build_problem(
+        ProblemCode.RESTORE_SERVICES_REVOKED,
+        f"a restore revoked the certificates of {abbreviate_list(subjects, SERVICES_LISTED_MAX)}, "
+        "which get no more CRLs either",
+        Action("certmesh review list", advice="add these services again"),
+    )
+
+
+def _format_to_fit(step: ReplacementStep) -> str:
+    """Never truncate a command, because the rest might run with a different meaning."""
+    if len(line := format_step(step)) <= TEXT_LENGTH_MAX:
+        return line
+    return (
+        "this command is too long to list; see: certmesh backup verify FILE --kit-file KIT --json"
+    )

@@ -1,0 +1,1 @@
+"""What this node knows about the other hosts."""

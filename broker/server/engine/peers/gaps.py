@@ -1,0 +1,160 @@
+"""The gap record: a review that says that the journal may lack the changes of a period.
+
+Warnings, hints and exit statuses about lost records come from `find_open`. What makes a loss safe,
+such as revoking by name, must not depend on it, because the operator can close a gap.
+
+A gap ends at a promotion, and its ID derives from that promotion, so a closed gap stays closed.
+`lost_side` has the former primary, the start of the period and the missing head, if a host has seen
+one. `kept_side` has the new primary, the end of the period and the cause of the promotion.
+"""
+
+import hashlib
+from typing import NamedTuple
+
+from broker.common.units import UnixSeconds
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.peers.former_primaries import Succession
+from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.rows import ConflictReviewRow
+from broker.wire.facts import ConflictSide, MergeConflict
+from broker.wire.facts_failover import (
+    GAP_ACTOR,
+    GAP_RULE,
+    GAP_RULES,
+    RECOVERY_CAUSES,
+    ROLLBACK_CAUSE,
+)
+
+REVIEWS_SCANNED_MAX = 5_000
+LOCAL_UNCHECKED_RESTORE = "unchecked-restore"
+
+
+class Head(NamedTuple):
+    """A journal entry that another host has seen."""
+
+    term: int
+    sequence: int
+    hash: str
+
+
+class Gap(NamedTuple):
+    review: ConflictReviewRow
+    end: ConflictSide
+    start: ConflictSide
+
+    @property
+    def head(self) -> Head | None:
+        if not self.start.value:
+            return None
+        term, sequence, row_hash = self.start.value.split()
+        return Head(int(term), int(sequence), row_hash)
+
+
+class OpenGaps(NamedTuple):
+    """The open gaps by their cause. It is false if there are none.
+
+    Attributes:
+        restored_at: The time of the last restore or rollback that left one.
+        primary_lost_at: That of the last such failover whose former primary was removed.
+        unmerged: The former primaries that can still return the missing rows.
+    """
+
+    restored_at: UnixSeconds | None = None
+    primary_lost_at: UnixSeconds | None = None
+    unmerged: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        return any(self)
+
+
+def list_open(ledger: Ledger) -> list[Gap]:
+    """Return the records of the open gaps, oldest first."""
+    return [
+        Gap(row, row.kept_side, row.lost_side)
+        for row in ledger.reviews(REVIEWS_SCANNED_MAX)
+        if row.rule in GAP_RULES and row.kept_side and row.lost_side
+    ]
+
+
+def get_unchecked_restore(ledger: Ledger) -> UnixSeconds | None:
+    """Return the time of a restore whose journal no host has compared with its own head yet."""
+    raw = ledger.get_local_value(LOCAL_UNCHECKED_RESTORE)
+    if not raw:
+        return None
+    term, at = map(int, raw.split())
+    return UnixSeconds(at) if term == ledger.term else None
+
+
+def mark_restore_unchecked(batch: Batch, term: int) -> None:
+    batch.set_node_local_value(LOCAL_UNCHECKED_RESTORE, f"{term} {batch.now}".encode())
+
+
+def mark_restore_checked(batch: Batch) -> None:
+    batch.set_node_local_value(LOCAL_UNCHECKED_RESTORE, b"")
+
+
+def find_open(ledger: Ledger) -> OpenGaps:
+    """Return whether the CA may have lost records, and why."""
+    restores, losses, unmerged = [], [], set()
+    if unchecked_at := get_unchecked_restore(ledger):
+        restores.append(unchecked_at)
+    for gap in list_open(ledger):
+        if gap.end.value in RECOVERY_CAUSES:
+            restores.append(gap.end.at)
+        elif host := find_awaited_host(ledger, gap):
+            unmerged.add(host)
+        else:
+            losses.append(gap.end.at)
+    return OpenGaps(max(restores, default=None), max(losses, default=None), tuple(sorted(unmerged)))
+
+
+def find_awaited_host(ledger: Ledger, gap: Gap) -> str | None:
+    """Return the former primary, if it is a standby and so can still return the missing rows."""
+    if gap.end.value in RECOVERY_CAUSES:
+        return None
+    standbys = (row for row in ledger.list_ca_key_holders() if row.role == "standby")
+    return next((row.host for row in standbys if row.member_id == gap.start.member_id), None)
+
+
+def extend_hint(ledger: Ledger, hint: str) -> str:
+    """Complete the hint for a name that this primary does not know."""
+    if hosts := find_open(ledger).unmerged:
+        hint += (
+            f"; if the former primary {hosts[0]} granted it but did not replicate it, repeat this "
+            "command when that host is back"
+        )
+    return hint
+
+
+def make_id(succession: Succession) -> str:
+    return hashlib.sha256(f"{GAP_RULE} {succession.stamp.sort_key}".encode()).hexdigest()[:32]
+
+
+def build_record(
+    ledger: Ledger, succession: Succession, evidence: str, head: Head | None
+) -> MergeConflict:
+    stamp, fact = succession.stamp, succession.fact
+    former = ledger.member(succession.former_id)
+    start = ConflictSide(
+        former.host if former else fact.host,
+        _find_start_time(ledger, succession),
+        succession.former_id,
+        " ".join(map(str, head or ())),
+    )
+    end = ConflictSide(fact.host, UnixSeconds(stamp.at), value=fact.cause)
+    return MergeConflict(make_id(succession), GAP_RULE, fact.host, "", evidence, end, start)
+
+
+def open_once(
+    ledger: Ledger, batch: Batch, succession: Succession, evidence: str, head: Head | None = None
+) -> None:
+    """Open the gap before a promotion, unless it is open or was closed."""
+    if not ledger.has_review(make_id(succession)):
+        batch.append(build_record(ledger, succession, evidence, head), GAP_ACTOR)
+
+
+def _find_start_time(ledger: Ledger, succession: Succession) -> UnixSeconds:
+    """Return the time of the last row before the gap, or 0 if it is unknown."""
+    if succession.fact.cause == ROLLBACK_CAUSE:
+        return UnixSeconds(0)  # the primary wrote more rows before it noticed
+    return UnixSeconds(ledger.get_time_before(succession.stamp.sequence))

@@ -1,0 +1,1 @@
+"""Everything that holds a certificate: hosts, services, devices and people."""

@@ -1,0 +1,1 @@
+"""What each person can reach, and how that access ends."""

@@ -1,0 +1,78 @@
+"""End all of a person's access in one batch."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import cast
+
+from broker.common import offboarding
+from broker.common.errors import MeshError, NotPrimaryError, StorageError
+from broker.server.engine.core.batch import Batch, StandbyTooOldError
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.holders.access.lookup import list_access
+from broker.server.holders.enrollment import tokens
+from broker.server.holders.guests.handlers import handle_revoke_guest_request
+from broker.server.holders.login import blocks
+from broker.server.monitoring.status.state import StatusState
+from broker.wire import end_access as wire
+from broker.wire.api import APIRequest, R
+from broker.wire.enforcement import ListAccess
+from broker.wire.facts import AccessEnded
+from broker.wire.guests import RevokeGuest
+from broker.wire.ids import Service
+from broker.wire.login import BlockPerson
+from broker.wire.ssh import RevokeSSHUser
+from broker.wire.tokens import RevokeToken
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def end_access(
+    status: StatusState, batch: Batch, caller: Caller, request: wire.EndAccess
+) -> wire.EndAccessAnswer:
+    status.node.require_active_primary_role()
+    answer = offboarding.end_access(_LocalPrimary(status, batch, caller), request)
+    if not request.dry_run:
+        with suppress(StandbyTooOldError):  # an older standby must not prevent a revocation
+            batch.append(AccessEnded(request.person, request.also, request.keep), request.operator)
+    return answer
+
+
+@dataclass
+class _LocalPrimary:
+    status: StatusState
+    batch: Batch
+    caller: Caller
+
+    def call(self, request: APIRequest[R]) -> R:
+        return cast("R", self._handle(request))
+
+    def _handle(self, request: object) -> object:
+        roster, batch, caller = self.status.roster, self.batch, self.caller
+        match request:
+            case ListAccess():
+                return list_access(roster, batch, caller, request)
+            case BlockPerson():
+                return blocks.block_person(roster, batch, caller, request)
+            case RevokeSSHUser():
+                return blocks.revoke_ssh_user(roster, batch, caller, request)
+            case RevokeGuest():
+                return handle_revoke_guest_request(self.status.guests, batch, caller, request)
+            case RevokeToken():
+                return tokens.revoke_token(roster.enrollment, batch, caller, request)
+            case _:
+                raise AssertionError(f"{type(request).__name__} is no step of ending access")
+
+    def count_changes(self) -> int:
+        return len(self.batch.facts)
+
+    def is_fatal(self, error: MeshError) -> bool:
+        return isinstance(error, StorageError | NotPrimaryError)
+
+    def has_ssh_user(self, name: str) -> bool:
+        ledger = self.status.ledger
+        rows = ledger.list_ssh_user_certificates(name)
+        return not all(ledger.is_ssh_key_revoked("user", row.key_hash) for row in rows)
+
+    def has_holder(self, name: str) -> bool:
+        ledger = self.status.ledger
+        return bool(ledger.find_active_guest_by_label(name) or ledger.member_by_host(name))

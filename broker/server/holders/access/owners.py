@@ -1,0 +1,139 @@
+"""Operator requests to set an owner, and to list who has access."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from broker.common import errors
+from broker.server.authority.names import owners
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.engine.peers import gaps
+from broker.server.holders.access import lookup as access
+from broker.server.holders.roster import sessions
+from broker.server.holders.roster.state import RosterState
+from broker.server.ledger.ledger import Ledger
+from broker.wire import access as wire
+from broker.wire.access import AccessKind
+from broker.wire.facts import OwnerSet
+from broker.wire.ids import Service
+
+ENTRIES_MAX, PEOPLE_MAX, DETAIL_LENGTH_MAX = 1_000, 10_000, 200
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def set_owner(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.SetOwner
+) -> wire.OwnerChange:
+    """Set or remove an owner.
+
+    A token or session cannot revoke SSH keys or tokens, so it must not have them end with a person
+    either. Nor may it take a device away from its owner, which would hide it from a revocation.
+    """
+    roster.node.require_active_primary_role()
+    person, is_limited = owners.parse(request.person), request.by_token_or_session
+    found = _find(roster.ledger, request, caller.now)
+    is_confirmation = found.is_unconfirmed and not is_limited
+    if found.people == {person} - {""} and not is_confirmation:
+        return wire.OwnerChange(found.kind, found.name, person, changed=False)
+    if is_limited and (found.kind != AccessKind.DEVICE or found.people):
+        raise errors.ForbiddenError(
+            "a token or dashboard session can only give an owner to a device that has none",
+            hint="on a CA host, run: certmesh access set-owner NAME PERSON",
+        )
+    owners.require_support(roster.node)
+    for credential_id in found.ids:
+        fact = OwnerSet(credential_id, wire.KIND_NOUNS[found.kind], found.name, person, is_limited)
+        batch.append(fact, request.operator)
+    return wire.OwnerChange(found.kind, found.name, person, changed=True)
+
+
+def _find(ledger: Ledger, request: wire.SetOwner, now: int) -> owners.Credential:
+    kinds = [kind for kind in wire.OWNABLE_KINDS if request.access_kind in {None, kind}]
+    if not kinds:
+        raise errors.MalformedMessageError(
+            f"a {request.access_kind} cannot have an owner",
+            hint=f"use one of: {', '.join(wire.OWNABLE_KINDS)}",
+        )
+    found = [one for kind in kinds for one in owners.list_active(ledger, kind, now, request.name)]
+    if not found:
+        nouns = " or ".join(wire.KIND_NOUNS[kind] for kind in kinds)
+        raise errors.NotFoundError(
+            f"no active {nouns} is named {request.name[:80]!r}",
+            hint=gaps.extend_hint(ledger, "certmesh access list"),
+        )
+    if len(found) > 1:
+        raise errors.ConflictError(
+            f"more than one kind of access is named {request.name}",
+            hint="add " + " or ".join(f"--kind {one.kind}" for one in found),
+        )
+    return found[0]
+
+
+@handler(by=Service.CONSOLE, reads=True, forward=True)
+def list_owners(
+    roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListOwners
+) -> wire.OwnersView:
+    if request.name:
+        roster.node.require_key_holder_role()
+        named = tuple(
+            wire.OwnedAccess(kind, one.name, one.person)
+            for kind in wire.OWNABLE_KINDS
+            for one in owners.list_active(roster.ledger, kind, caller.now, request.name)
+        )
+        return wire.OwnersView(named, len(named))
+    roster.node.require_active_primary_role()  # only it hears of every session
+    entries = [*_iter_credentials(roster.ledger, caller.now), *_iter_people(roster, caller)]
+    entries = _attribute_dashboard_grants(roster.ledger, entries)
+    entries.sort(key=lambda one: (not one.person, one.person, one.kind, one.name))
+    return wire.OwnersView(tuple(entries[:ENTRIES_MAX]), len(entries))
+
+
+def _attribute_dashboard_grants(
+    ledger: Ledger, entries: list[wire.OwnedAccess]
+) -> list[wire.OwnedAccess]:
+    """List an unowned grant under the known person whose name it has, since it ends with them.
+
+    Recording every grant's name as its owner would hide `anna-laptop` from a search for `anna`.
+    """
+    people = {one.person for one in entries}
+    names = people.intersection(grant.label for grant in ledger.list_dashboard_grants())
+    return [
+        replace(one, person=one.person or one.name)
+        if one.kind is AccessKind.DEVICE and one.name in names
+        else one
+        for one in entries
+    ]
+
+
+def _iter_credentials(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:
+    details = _describe_dashboard_grants(ledger, now)
+    for token in ledger.list_active_api_tokens(now):
+        details[token.token_id] = f"scopes: {', '.join(token.scopes)}"
+    for row in ledger.search_ssh_user_certificates(""):
+        if row.is_valid(now):
+            details[row.key_hash] = f"roles: {', '.join(row.principals)}"
+    for kind in wire.OWNABLE_KINDS:
+        for one in owners.list_active(ledger, kind, now):
+            if one.people or not access.is_server(ledger, one):
+                detail = "; ".join(sorted({details[key] for key in one.ids if key in details}))
+                yield wire.OwnedAccess(kind, one.name, one.person, detail[:DETAIL_LENGTH_MAX])
+
+
+def _describe_dashboard_grants(ledger: Ledger, now: int) -> dict[str, str]:
+    """Return the scopes of valid certificates by guest ID."""
+    details = {}
+    for grant in ledger.list_dashboard_grants():
+        row = ledger.get_guest_certificate(grant.serial)
+        if row is not None and row.state != "revoked" and row.not_after >= now:
+            details[row.guest_id] = f"dashboard: {', '.join(grant.scopes)}"
+    return details
+
+
+def _iter_people(roster: RosterState, caller: Caller) -> Iterator[wire.OwnedAccess]:
+    for label in roster.ledger.list_person_labels("", PEOPLE_MAX):
+        if access.may_sign_in(roster.ledger, label, caller.now):
+            yield wire.OwnedAccess(AccessKind.SIGN_IN, label, label)
+    for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
+        yield wire.OwnedAccess(AccessKind.SESSION, person, owners.normalize(person), f"on {host}")

@@ -1,0 +1,1 @@
+"""Publish revocations by CRL, OCSP and the proxy's check, and track who has them."""

@@ -1,0 +1,150 @@
+"""Supply this node's revocation check with its data, and track which CRL each node's check uses."""
+
+import zlib
+
+from msgspec.structs import replace
+
+from broker.common.errors import UnavailableError
+from broker.common.units import Millis
+from broker.server.authority.revocation import ssh_trust
+from broker.server.authority.signing import crl, trust
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.engine.node import peer_auth
+from broker.server.engine.node.logic import revocations
+from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers.presence import compute_heartbeat_timeout_s, has_reported_since
+from broker.server.holders.roster.state import RosterState
+from broker.server.rules.pki import ssh_identities
+from broker.wire import revocation_checks as wire
+from broker.wire.base import Ack
+from broker.wire.events import DeploymentsChanged
+from broker.wire.ids import Service
+
+HOLDERS_MAX, BLOCKS_MAX = 12_000, 2_000
+"""Twice what a bundle holds. With its serials, that still fits in one message."""
+LOCAL_OPEN_SITES = "check.open_sites"
+SITES_TTL_MS = 120_000
+REPORT_TTL_MS = 10_000
+"""The gateway reports every second. After this long without a report, the check is off or down."""
+
+
+@handler(by=Service.GATEWAY)
+def get_check_state(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.GetCheckState
+) -> wire.CheckState:
+    """Record which CRL the check uses, and return its other inputs if anything has changed.
+
+    The bundle's serials arrive before the CRL, and also when the CRL is too large to serve or
+    the disk is full.
+    """
+    before = get_crl_number_in_use(roster, caller.now_ms)
+    roster.check_report = (request.crl_number, caller.now_ms)
+    if before is None or request.crl_number > before:
+        batch.publish(DeploymentsChanged())  # sends a heartbeat now
+    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    issuers = trust.list_trusted_issuing_certs(roster.authority)
+    bundle = roster.node.mesh_view.newest_bundle
+    position = (bundle.head.term, bundle.bundle_sequence) if bundle else ()
+    version = f"{crls.number if crls else 0} {position} {zlib.crc32(b''.join(issuers))}"
+    if version == request.version:
+        return wire.CheckState(version)
+    serials = (*bundle.revoked_serials, *bundle.outgrown_serials) if bundle else ()
+    return wire.CheckState(version, issuers, serials, _list_revoked_holders(roster.node))
+
+
+@handler(by=Service.RENEWAL)
+def report_sites(
+    roster: RosterState, batch: Batch, caller: Caller, request: wire.ReportSites
+) -> Ack:
+    """A site stays open, also across a restart, until the check has refused a request to it."""
+    before = list_open_sites(roster)
+    roster.sites, roster.sites_until_ms = request, caller.now_ms + SITES_TTL_MS
+    still_open = (site for site in before if site not in request.enforcing)
+    if set(after := [*request.admitting, *still_open]) != set(before):
+        kept = list(dict.fromkeys(after))[: wire.SITES_MAX]
+        batch.set_node_local_value(LOCAL_OPEN_SITES, " ".join(kept).encode())
+    return Ack()
+
+
+def list_open_sites(roster: RosterState) -> list[str]:
+    return (roster.ledger.get_local_value(LOCAL_OPEN_SITES) or b"").decode().split()
+
+
+@handler(by=Service.ROSTER_SYNC)
+def get_revoked_holders(
+    roster: RosterState, _batch: Batch, _caller: Caller, _request: wire.GetRevokedHolders
+) -> wire.RevokedHolders:
+    if roster.ledger.is_offline and roster.node.mesh_view.bundle is None:
+        raise UnavailableError("this host has no trust bundle yet")  # its file must stay as it is
+    return _list_revoked_holders(roster.node)
+
+
+def _list_revoked_holders(node: NodeState) -> wire.RevokedHolders:
+    """Return those in the trust bundle, and then the remembered ones that it omits."""
+    listed: dict[str, int] = {}
+    for bundle in filter(None, (node.mesh_view.unstored_bundle, node.mesh_view.bundle)):
+        listed |= revocations.list_revocations_in_bundle(bundle)
+    holder_ids, people = [], []
+    for key in listed | node.mesh_view.revocations.omitted:
+        kind, _, identifier = key.partition(":")
+        if kind in {revocations.MEMBER_KIND, "guest"}:
+            holder_ids.append(identifier)
+        elif kind == "person" and (block := ssh_trust.parse_block_id(identifier)):
+            people.append(wire.Block(block[0], ssh_identities.get_serial_time(block[2])))
+    return wire.RevokedHolders(tuple(holder_ids[:HOLDERS_MAX]), tuple(people[:BLOCKS_MAX]))
+
+
+def get_crl_number_in_use(roster: RosterState, now_ms: Millis) -> int | None:
+    """Return the number of the CRL that this node's check uses, or None if no check is running."""
+    if roster.check_report is None:
+        return None
+    number, reported_ms = roster.check_report
+    return number if now_ms - reported_ms < REPORT_TTL_MS else None
+
+
+@handler(by=Service.CONSOLE, forward=True)
+def list_checking_nodes(
+    roster: RosterState, batch: Batch, caller: Caller, _request: wire.ListCheckingNodes
+) -> wire.CheckingNodesView:
+    """List the nodes whose last heartbeat reported a running check."""
+    node, ledger = roster.node, roster.ledger
+    node.require_active_primary_role()
+    own = get_crl_number_in_use(roster, caller.now_ms)
+    nodes = []
+    if own is not None and node.membership:
+        entry = wire.CheckingNode(node.host, own, online=True)
+        nodes.append(_add_sites(node, node.membership.member_id, entry))
+    online_since = caller.now - compute_heartbeat_timeout_s(node)
+    for member_id in node.presence.ids():
+        presence = node.presence.get(member_id)
+        if presence is None or presence.check_crl is None:
+            continue
+        member = ledger.member(member_id)
+        if member is not None and member.state == "active" and member.host != node.host:
+            is_online = presence.seen_at >= online_since
+            entry = wire.CheckingNode(member.host, presence.check_crl, is_online)
+            nodes.append(_add_sites(node, member_id, entry))
+    nodes.sort(key=lambda each: (each.crl_number, each.host))
+    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    version = (ledger.term, ledger.get_last_bundle_change_sequence())
+    is_current = crls is not None and crls.crl and (crls.term, crls.bundle_sequence) == version
+    # A host may have enabled the check after the backup that its last report comes from.
+    known, since = {node.host, *(each.host for each in nodes)}, node.restored_at() or 0
+    unreported = sorted(
+        host
+        for member_id, host in ledger.list_active_member_ids_and_hosts()
+        if host not in known and not has_reported_since(node, member_id, since)
+    )
+    unreported += peer_auth.list_missing_from_roster(node, caller.now)
+    return wire.CheckingNodesView(
+        crls.number if crls and is_current else None,
+        tuple(nodes[: wire.CHECKING_NODES_MAX]),
+        tuple(dict.fromkeys(unreported))[: wire.CHECKING_NODES_MAX],
+    )
+
+
+def _add_sites(node: NodeState, member_id: str, entry: wire.CheckingNode) -> wire.CheckingNode:
+    report = node.deployments.get_host(member_id)
+    return replace(entry, bypassed=report.has_open_site, verified=report.has_verified_sites)

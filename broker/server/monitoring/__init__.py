@@ -1,0 +1,1 @@
+"""Judge the mesh's health, present it, and send alerts."""

@@ -1,0 +1,253 @@
+"""On a primary without a standby, choose the reporters and lend them the shared alert targets.
+
+A target leaves this node only after the journal says who gets it, so that a revocation can name
+the secrets that a host knew. Each new reporter is one more such host, so the choice changes rarely.
+"""
+
+import hmac
+from collections.abc import Iterable
+from itertools import islice
+from urllib.parse import urlsplit
+
+import msgspec
+
+from broker.common.settings import shared
+from broker.common.settings.advertised_addresses import join_host_port
+from broker.common.settings.notify_targets import OPTION_KEYS
+from broker.common.settings.validation import is_loopback
+from broker.common.units import Millis, UnixSeconds
+from broker.server.cluster.backup.keepers import ABSENCE_S_MAX, PROVEN_UPTIME_S
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.engine.node import peer_auth
+from broker.server.engine.peers import held_copies, host_services, presence, standby_levels
+from broker.server.ledger.rows import MemberRow
+from broker.server.monitoring.shared_settings import apply, store
+from broker.server.monitoring.shared_settings.state import Candidate, SharingState
+from broker.wire import reporters as wire
+from broker.wire.facts import AlertTargetsLent, ReportersSet
+from broker.wire.ids import Service
+from broker.wire.roster import RecordHeartbeat
+
+CHECK_INTERVAL_MS = 2_000
+CANDIDATES_MAX = 64
+"""In a larger mesh, only the members that have been online the longest are compared."""
+DIGEST_LENGTH = 32
+_SECTION = "notify."
+
+Assignment = dict[str, tuple[str, ...]]
+"""The kinds of targets, by member ID."""
+
+
+def answer_heartbeat(
+    sharing: SharingState, batch: Batch, member: MemberRow, beat: RecordHeartbeat, now: UnixSeconds
+) -> wire.TargetOffer | None:
+    """On the active primary, return the targets that a member should hold, or None for none."""
+    status, before = beat.reporter, sharing.candidates.get(member.member_id)
+    is_able = status is not None and not status.often_off and not beat.timer_s
+    sharing.candidates[member.member_id] = Candidate(
+        before.since if before else now, now, is_able, status.digest if status else ""
+    )
+    if status is None:
+        return None
+    _recover_history(sharing, batch, member, status)
+    if not is_able:
+        return None
+    if not _can_decide(sharing):  # it must not withdraw them just because it is locked
+        return wire.TargetOffer(status.digest) if status.digest else None
+    kinds = sharing.ledger.list_reporters().get(member.member_id)
+    if not kinds or _find_obstacle(sharing):
+        return None
+    offer = _build_offer(sharing, (kind for kind in kinds if kind in _list_usable(sharing, member)))
+    return wire.TargetOffer(offer.digest) if offer.digest == status.digest else offer
+
+
+def _recover_history(
+    sharing: SharingState, batch: Batch, member: MemberRow, status: wire.ReporterStatus
+) -> None:
+    """Journal what a member has held, if a restore or a rollback has lost that."""
+    ledger = sharing.ledger
+    if not status.known:
+        return
+    lost = OPTION_KEYS.keys() & set(status.known) - {
+        *ledger.list_targets_ever_lent(member.member_id)
+    }
+    if lost and _can_journal(sharing):
+        current = ledger.list_reporters().get(member.member_id, ())
+        batch.append(AlertTargetsLent(member.member_id, current, tuple(sorted(lost))), apply.ACTOR)
+
+
+def run_periodic_tasks(
+    sharing: SharingState, batch: Batch, now_ms: Millis, now: UnixSeconds
+) -> None:
+    """Journal any change in who holds which targets."""
+    if not sharing.node.is_active_primary:
+        sharing.candidates.clear()
+        return
+    if now_ms < sharing.next_choice_ms or not _can_decide(sharing):
+        return
+    sharing.next_choice_ms = now_ms + CHECK_INTERVAL_MS
+    timeout_s = presence.compute_heartbeat_timeout_s(sharing.node)
+    before, after = sharing.ledger.list_reporters(), _choose(sharing, now)
+    sharing.candidates = {k: c for k, c in sharing.candidates.items() if now - c.until <= timeout_s}
+    if after == before or not _can_journal(sharing):
+        return
+    for member_id in sorted(before.keys() | after.keys()):
+        if before.get(member_id) != after.get(member_id):
+            batch.append(AlertTargetsLent(member_id, after.get(member_id, ())), apply.ACTOR)
+
+
+def _can_journal(sharing: SharingState) -> bool:
+    return not standby_levels.list_below(sharing.node, AlertTargetsLent)
+
+
+def _can_decide(sharing: SharingState) -> bool:
+    """Return whether this node has read the current targets, or would lend none of them."""
+    knows_targets = bool(sharing.synced_inputs) and not sharing.sealed
+    return knows_targets or _find_obstacle(sharing) in {"standby", "off"}
+
+
+def _find_obstacle(sharing: SharingState) -> wire.ReporterObstacle:
+    """Return why no member should hold any target, or ""."""
+    if len(sharing.node.get_roster_summary().key_holders) > 1:
+        return "standby"
+    if sharing.ledger.get_reporters_mode() == "off":
+        return "off"
+    if not _list_usable(sharing):
+        return "no_target"
+    events = _get_content(sharing, "notify").values.get("notify.on")
+    return "no_event" if isinstance(events, tuple) and "problem.raised" not in events else ""
+
+
+def _get_content(sharing: SharingState, feature: str) -> store.Content:
+    return apply.get_local_copy(sharing).features.get(feature, store.Content())
+
+
+def _list_usable(sharing: SharingState, member: MemberRow | None = None) -> tuple[str, ...]:
+    """Return the shared targets, but one on loopback only if the member is on this machine."""
+    endpoint = member.endpoint if member else peer_auth.get_primary_endpoint(sharing.node)
+    is_here = endpoint is not None and all(map(is_loopback, endpoint.addresses))
+    urls = {kind: _get_content(sharing, kind).values.get(_SECTION + kind) for kind in OPTION_KEYS}
+    return tuple(
+        kind
+        for kind, url in sorted(urls.items())
+        if url and (is_here or not is_loopback(urlsplit(str(url)).hostname or ""))
+    )
+
+
+def _choose(sharing: SharingState, now: UnixSeconds) -> Assignment:
+    """Return the reporters as they should be. It changes nothing."""
+    if _find_obstacle(sharing):
+        return {}
+    chosen = _rank(sharing, sharing.ledger.list_reporters())[: wire.REPORTERS_MAX]
+    weak = [member for member in chosen if _is_weak(sharing, member, now)]
+    is_open = bool(weak) or len(chosen) < wire.REPORTERS_MAX
+    if is_open and not sharing.ledger.list_nominated_standbys():
+        able = (key for key, candidate in sharing.candidates.items() if candidate.is_able)
+        others = set(islice(able, CANDIDATES_MAX)) - {member.member_id for member in chosen}
+        if len(chosen) < wire.REPORTERS_MAX:
+            chosen = [*chosen, *_rank(sharing, others)][: wire.REPORTERS_MAX]
+        else:
+            chosen = _replace_weakest(sharing, chosen, weak, others, now)
+    return {member.member_id: _list_usable(sharing, member) for member in chosen}
+
+
+def _replace_weakest(
+    sharing: SharingState,
+    chosen: list[MemberRow],
+    weak: list[MemberRow],
+    others: set[str],
+    now: UnixSeconds,
+) -> list[MemberRow]:
+    """Prefer a host that has been on for a day to an absent one, and a server to any other."""
+    proven = (key for key in others if now - sharing.candidates[key].since >= PROVEN_UPTIME_S)
+    best = next(iter(_rank(sharing, proven)), None)
+    weakest = max(weak, key=lambda member: _is_long_absent(sharing, member, now))
+    if best and (_is_long_absent(sharing, weakest, now) or _has_duties(sharing, best)):
+        return [best if member is weakest else member for member in chosen]
+    return chosen
+
+
+def _rank(sharing: SharingState, member_ids: Iterable[str]) -> list[MemberRow]:
+    """Return the members that can report: those that hold targets, then servers, then by age."""
+    ranked = []
+    for member in filter(None, map(sharing.ledger.member, member_ids)):
+        seen = sharing.candidates.get(member.member_id)
+        is_able = member.state == "active" and (seen is None or seen.is_able)
+        if is_able and member.role == "member" and _list_usable(sharing, member):
+            is_new = seen is not None and not seen.digest
+            ranked.append(((is_new, not _has_duties(sharing, member), member.joined_at), member))
+    return [member for _, member in sorted(ranked, key=lambda pair: (pair[0], pair[1].host))]
+
+
+def _is_weak(sharing: SharingState, member: MemberRow, now: UnixSeconds) -> bool:
+    return _is_long_absent(sharing, member, now) or not _has_duties(sharing, member)
+
+
+def _has_duties(sharing: SharingState, member: MemberRow) -> bool:
+    return host_services.get(sharing.node, member.member_id) != host_services.NONE
+
+
+def _is_long_absent(sharing: SharingState, member: MemberRow, now: UnixSeconds) -> bool:
+    beat = sharing.node.presence.get(member.member_id)
+    return beat is None or now - beat.seen_at > ABSENCE_S_MAX
+
+
+def _build_offer(sharing: SharingState, kinds: Iterable[str]) -> wire.TargetOffer:
+    contents = [_get_content(sharing, feature) for feature in ("notify", *kinds)]
+    targets = wire.LentTargets(
+        {k.removeprefix(_SECTION): v for c in contents for k, v in c.as_settings().items()},
+        {shared.FILE_PREFIX + key: file for c in contents for key, file in c.files.items()},
+        sharing.settings.health.grace.ms,
+        tuple(sorted(held_copies.list_held(sharing.node)))[: wire.REPORTERS_MAX],
+    )
+    # With a plain hash, whoever sees the digest could test guesses of a secret.
+    key = next(iter(apply.get_local_copy(sharing).keys), b"")
+    digest = hmac.digest(key, msgspec.msgpack.encode(targets, order="sorted"), "sha256")
+    return wire.TargetOffer(digest.hex()[:DIGEST_LENGTH], targets)
+
+
+@handler(by=Service.CONSOLE, reads=True, forward=True)
+def get_reporters(
+    sharing: SharingState, _batch: Batch, caller: Caller, _request: wire.GetReporters
+) -> wire.ReportersView:
+    sharing.node.require_active_primary_role()
+    return _describe(sharing, caller.now)
+
+
+@handler(by=Service.CONSOLE, remembered=True, decision=True)
+def set_reporters(
+    sharing: SharingState, batch: Batch, caller: Caller, request: wire.SetReporters
+) -> wire.ReportersView:
+    """Journal whether members get the alert targets.
+
+    Raises:
+        StandbyTooOldError: A standby could not replicate the choice.
+    """
+    sharing.node.require_active_primary_role()
+    if request.mode != sharing.ledger.get_reporters_mode():
+        standby_levels.require_support(sharing.node, "the setting for reporters", ReportersSet)
+        batch.append(ReportersSet(request.mode), request.operator)
+    return _describe(sharing, caller.now)
+
+
+def _describe(sharing: SharingState, now: UnixSeconds) -> wire.ReportersView:
+    """Include the members that are about to be chosen, so that a command can name them."""
+    lent = _choose(sharing, now) if _can_decide(sharing) else sharing.ledger.list_reporters()
+    reporters = []
+    for member_id, kinds in lent.items():
+        member, seen = sharing.ledger.member(member_id), sharing.candidates.get(member_id)
+        is_ready = seen is not None and seen.digest == _build_offer(sharing, kinds).digest
+        if member is not None:
+            reporters.append(wire.Reporter(member.host, kinds, is_ready))
+    endpoint = peer_auth.get_primary_endpoint(sharing.node)
+    assert endpoint is not None, "this node is the primary"
+    address = join_host_port(next(iter(endpoint.addresses), endpoint.host), endpoint.enroll_port)
+    return wire.ReportersView(
+        sharing.ledger.get_reporters_mode(),
+        tuple(sorted(reporters, key=lambda one: one.host)[: wire.REPORTERS_MAX]),
+        _list_usable(sharing),
+        "" if reporters else _find_obstacle(sharing) or "no_host",
+        f"https://{address}/readyz?role=primary",
+    )

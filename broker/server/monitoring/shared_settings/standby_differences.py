@@ -1,0 +1,135 @@
+"""Compare what the key holders report, to find what a standby's takeover would lose."""
+
+from collections.abc import Iterator, Sequence
+
+from broker.common.settings import shared
+from broker.common.settings.notify_targets import OPTION_KEYS
+from broker.common.units import Millis
+from broker.server.monitoring.shared_settings import apply, feature_reports
+from broker.server.monitoring.shared_settings.state import SharingState
+from broker.wire.problems import Action, Problem, ProblemCode, build_problem
+from broker.wire.sharing import FailoverGap, FeatureReport
+
+Reports = Sequence[FeatureReport]
+_OTHER_TITLES = {feature_reports.CRL_URL: "the CRL URL", "retiring-ca": "the retiring CA's CRL"}
+
+
+def find(sharing: SharingState, standby: str, now_ms: Millis) -> tuple[FailoverGap, ...]:
+    """Return what the primary provides and `standby` could not."""
+    election = sharing.node.election
+    if election is None or election.leader is None:
+        return ()
+    primary = election.leader.host
+    provided = _get_reports(sharing, primary, now_ms) or ()
+    offered = _get_reports(sharing, standby, now_ms)
+    if offered is None:
+        return tuple(_describe_old_release(provided, standby))
+    # Each node applies a change on its own, and reports it with its next probe.
+    is_changing = sharing.changed_ms and now_ms - sharing.changed_ms < feature_reports.STARTUP_MS
+    return tuple(compare(primary, provided, standby, offered, is_changing=bool(is_changing)))
+
+
+def iter_alert_warnings(sharing: SharingState, now_ms: Millis) -> Iterator[Problem]:
+    """Warn if a failover has left the only alert targets on a standby.
+
+    An upgrade does that to a primary's own settings. Its listeners still work on a standby, but
+    only the primary sends the alerts about the mesh.
+    """
+    node = sharing.node
+    if not apply.is_key_holder(sharing) or node.election is None or node.election.leader is None:
+        return
+    primary = node.election.leader.host
+    if primary != node.host and primary not in sharing.failover.role_reports:
+        return
+    provided = _get_reports(sharing, primary, now_ms)
+    if provided is None or any(report.is_on for report in _filter_targets(provided)):
+        return
+    for host in sorted({node.host, *node.get_other_key_holder_endpoints()} - {primary}):
+        targets = _filter_targets(_get_reports(sharing, host, now_ms) or ())
+        if any(report.is_on and report.own for report in targets):
+            yield build_problem(
+                ProblemCode.NOTIFY_ONLY_ON_STANDBY,
+                f"the primary {primary} sends no alerts, because the targets are set only on "
+                f"{host}",
+                Action("certmesh config share", host),
+                host,
+            )
+
+
+def _filter_targets(reports: Reports) -> Iterator[FeatureReport]:
+    return (report for report in reports if report.feature in OPTION_KEYS)
+
+
+def _get_reports(sharing: SharingState, host: str, now_ms: Millis) -> Reports | None:
+    """Return a key holder's reports, or None if its release sends none."""
+    if host == sharing.node.host:
+        return feature_reports.report_features(sharing, now_ms)
+    claim = sharing.failover.role_reports.get(host)
+    return claim.features if claim is not None else ()
+
+
+def _describe_old_release(provided: Reports, standby: str) -> Iterator[FailoverGap]:
+    for report in provided:
+        # Every release makes backups by default.
+        if report.is_on and report.feature not in {"backup", "notify"}:
+            reason = "its release is too old to receive shared settings or to report its own"
+            yield _build_gap(report.feature, reason, f"upgrade certmesh on {standby}")
+
+
+def compare(
+    primary: str, provided: Reports, standby: str, offered: Reports, *, is_changing: bool = False
+) -> Iterator[FailoverGap]:
+    """Yield the differences that matter.
+
+    With `is_changing`, a difference that neither node's own settings explain is left out.
+    """
+    by_name = {report.feature: report for report in offered}
+    for wanted in provided:
+        found = by_name.get(wanted.feature, FeatureReport(wanted.feature, is_on=False))
+        feature = shared.FEATURES.get(wanted.feature)
+        if not wanted.is_on or found.problem or feature is None:
+            continue
+        keys = _list_differing_keys(feature, wanted, found)
+        if gap := _find_override(feature, keys, standby, found):
+            yield gap
+        elif unshared := [key for key in keys if key in wanted.own]:
+            hint = f"on {primary}: certmesh config share"
+            yield _build_gap(feature.name, f"{unshared[0]} is set only on {primary}", hint)
+        elif keys and not is_changing:
+            hint = f"on {standby}: certmesh status"
+            yield _build_gap(feature.name, "it has not applied the shared settings", hint)
+    yield from _iter_reported_problems(offered)
+
+
+def _list_differing_keys(
+    feature: shared.Feature, wanted: FeatureReport, found: FeatureReport
+) -> list[str]:
+    if found.is_on:
+        return [key for key, digest in wanted.digests.items() if found.digests.get(key) != digest]
+    # A missing target is reported once, not also as missing options.
+    return [feature.keys[0]] if feature.name != "notify" else []
+
+
+def _find_override(
+    feature: shared.Feature, keys: Sequence[str], standby: str, found: FeatureReport
+) -> FailoverGap | None:
+    """Return a gap if the standby has its own value for one of the differing `keys`."""
+    own = [key for key in keys if key in found.own]
+    if not own:
+        return None
+    effect = "differs from the primary's" if found.is_on else "turns it off"
+    unset = " ".join(found.own if feature.is_target else own)
+    hint = f"on {standby}: certmesh config unset {unset}"
+    return _build_gap(feature.name, f"its own setting {own[0]} {effect}", hint)
+
+
+def _iter_reported_problems(offered: Reports) -> Iterator[FailoverGap]:
+    for found in offered:
+        if found.problem:
+            yield _build_gap(found.feature, found.problem, found.hint)
+
+
+def _build_gap(name: str, reason: str, hint: str) -> FailoverGap:
+    feature = shared.FEATURES.get(name)
+    title = feature.title if feature else _OTHER_TITLES.get(name, name)
+    return FailoverGap(name, title, reason, hint)

@@ -1,0 +1,1 @@
+"""Decisions without I/O: X.509, the issuance policy and the election."""

@@ -1,0 +1,97 @@
+"""The CA manages another host's service with `cert` alone."""
+
+import pytest
+
+from broker.cli.api.client import APIClient
+from broker.common.errors import ApprovalPendingError, NotFoundError
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.deployments import DeploymentReport
+from broker.wire.guests import IssueServiceCertificate
+from broker.wire.ids import Service
+from broker.wire.renewal import RenewalAnswer
+from tests.support.mesh.guest_helpers import is_on_crl
+from tests.support.mesh.in_process_broker import make_csr
+
+pytestmark = pytest.mark.long
+GRANT = ("cert", "grant", "db", "--to", "nas", "--yes")
+OLD, NEW = "db.home.arpa", "sql.home.arpa"
+
+
+def issue(mesh, *names):
+    request = IssueServiceCertificate("db", make_csr("db"), mesh["nas"].peer, names=names)
+    return mesh.primary().ask(Service.GATEWAY, request, RenewalAnswer).issued
+
+
+def test_service_is_granted_changed_shown_and_revoked(real_mesh, certmesh):
+    changes = [certmesh(*GRANT, "--name", OLD, "--json").body["changed"] for _ in range(2)]
+    assert changes == [True, False]
+    assert certmesh(*GRANT, "--name", NEW, "--remove-name", OLD).status == Exit.OK
+    nas, serial = real_mesh["nas"], issue(real_mesh).serial
+    nas.deployments = (DeploymentReport("db", "served", serial=serial, verdict="failed"),)
+    nas.report_own_certificate()
+    real_mesh.run(6_000)
+    (row,) = certmesh("cert", "list", "--services", "--json").body["services"]
+    assert (row["host"], row["names"], row["state"]) == ("nas", [NEW], "failed")
+    for words in ("list --services", "list --all", "show db", "show db@nas"):
+        assert "failed" in certmesh("cert", *words.split()).out.lower()
+    assert NEW not in certmesh("guest", "list").out
+    taken = certmesh("cert", "grant", "x", "--to", "nas", "--use", "client", "--name", NEW)
+    assert "cert revoke db@nas" in taken.err
+
+    nas.down = True
+    assert certmesh("cert", "revoke", "db", "--yes").status == Exit.USAGE
+    revoke = ("cert", "revoke", "db@nas", "--yes", "--json")
+    changes = [certmesh(*revoke, *more).body["changed"] for more in (["--dry-run"], [], [])]
+    assert changes == [False, True, False]
+    assert is_on_crl(real_mesh["atlas"].broker, serial)
+
+
+def test_replaced_request_is_approved_only_by_its_id(real_mesh, certmesh):
+    for name in (OLD, NEW):
+        with pytest.raises(ApprovalPendingError):
+            issue(real_mesh, name)
+    (request,) = certmesh("approval", "list", "--json").body["approvals"]
+    assert certmesh("approval", "approve", "db").status == Exit.CONFLICT
+    assert certmesh("approval", "approve", request["approval_id"]).status == Exit.OK
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_follow_policy_fails_if_an_older_primary_ignores_it(certmesh, monkeypatch):
+    certmesh(*GRANT, "--name", OLD, "--lifetime", "7d")
+    with monkeypatch.context() as older:
+        older.setattr("broker.server.holders.guests.grants.set_service_lifetime", lambda *_: None)
+        assert certmesh(*GRANT, "--follow-policy").status == Exit.CONFLICT
+    assert certmesh(*GRANT, "--follow-policy").status == Exit.OK
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_older_primary_gets_the_label_without_the_host(certmesh, monkeypatch):
+    certmesh(*GRANT, "--name", OLD)
+    call = APIClient.call
+
+    def call_older(api, request):
+        if "@" in getattr(request, "label", ""):
+            raise NotFoundError("no such guest")
+        return call(api, request)
+
+    monkeypatch.setattr(APIClient, "call", call_older)
+    assert NEW in certmesh(*GRANT, "--name", NEW).out
+    assert certmesh("cert", "revoke", "db@atlas", "--yes", "--json").body["code"] == "not_found"
+    assert certmesh("cert", "revoke", "db@nas", "--yes", "--json").body["changed"]
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_member_revoke_names_the_services_that_end(certmesh):
+    certmesh(*GRANT, "--name", NEW)
+    assert "services: db" in certmesh("member", "revoke", "nas", "--dry-run").err
+    assert "services: db" in certmesh("--yes", "member", "revoke", "nas").err
+    repeated = certmesh("--yes", "member", "revoke", "nas")
+    assert (repeated.status, "services" in repeated.err) == (Exit.OK, False)
+
+
+@pytest.mark.usefixtures("real_mesh")
+def test_grant_takes_the_host_after_the_service(certmesh):
+    for words in ("db", "db@", "@nas", "db@nas --to atlas"):
+        assert certmesh("cert", "grant", *words.split(), "--name", OLD).status == Exit.USAGE
+    assert certmesh("cert", "grant", "db@nas", "--name", OLD, "--json").body["changed"]
+    assert not certmesh(*GRANT, "--name", OLD, "--json").body["changed"]

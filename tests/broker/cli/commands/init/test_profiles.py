@@ -1,0 +1,160 @@
+"""Mesh profiles: their default values, and the `init` options that override them."""
+
+import json
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from broker.cli.commands.init.profiles import (
+    apply_profile_overrides,
+    build_initial_policy,
+    describe_profile,
+    get_profile,
+)
+from broker.common.runtime.exit_codes import Exit
+from broker.common.runtime.paths import resolve_node_paths
+from broker.common.settings.loading import load_settings
+from broker.common.settings.sections import Settings
+from broker.server.ledger.ledger import Ledger
+from broker.wire.policy import Policy
+from broker.wire.profiles import PROFILE_ALIASES, PROFILES
+from tests.support.cli.cli_runner import Certmesh, run_cli_on_pseudo_terminal
+
+REPOSITORY = Path(__file__).parents[5]
+FAST = ("--setting", "ca.kdf_memory=8388608", "--setting", "ca.kdf_passes=1")
+LOCAL = ("--listen", "127.0.0.1", "--node-name", "atlas", *FAST)
+
+
+@pytest.fixture(autouse=True)
+def _add_repository_to_pythonpath(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(REPOSITORY))
+
+
+@pytest.mark.parametrize(
+    ("question", "answers"),
+    [
+        ("enrollment_open", (True, True, False)),
+        ("approval", (False, True, True)),
+        ("operator_required", (False, True, True)),
+        ("unattended", (True, True, False)),
+    ],
+)
+def test_profile_defaults_match_documentation(question: str, answers: tuple[bool, ...]) -> None:
+    assert tuple(PROFILES) == ("just-me", "my-team", "my-organization")
+    assert tuple(getattr(row, question) for row in PROFILES.values()) == answers
+
+
+def test_initial_policy_takes_values_from_profile_and_settings() -> None:
+    for row in PROFILES.values():
+        policy = build_initial_policy(row, Settings().policy)
+        assert policy.profile == row.name
+        assert (policy.approval, policy.operator_required, policy.unattended) == (
+            row.approval,
+            row.operator_required,
+            row.unattended,
+        )
+        assert policy.leaf_lifetime_s == Policy().leaf_lifetime_s
+
+
+def test_apply_profile_overrides_changes_only_given_values() -> None:
+    team = get_profile("team")
+    assert apply_profile_overrides(team, {}) == team
+    assert apply_profile_overrides(team, {"approval": None, "name": True}) == team
+    changed = apply_profile_overrides(
+        team, {"enrollment_open": False, "approval": False, "unattended": False}
+    )
+    assert (
+        describe_profile(changed)
+        == "enrollment is closed, no approval is required, the CA is unlocked manually"
+    )
+    assert changed.operator_required is True
+    assert {get_profile(short).name for short in PROFILE_ALIASES} == set(PROFILES)
+
+
+def read_enrollment_and_policy(home: Path) -> tuple[bool, Policy]:
+    """Read the enrollment state (True if open) and the policy from the ledger in `home`."""
+    ledger = Ledger.open(
+        resolve_node_paths(home / "certmesh.toml", Settings()).ledger, node="atlas"
+    )
+    try:
+        mesh = ledger.mesh()
+        assert mesh is not None
+        return mesh.enrollment_open, mesh.policy
+    finally:
+        ledger.close()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("profile", list(PROFILES))
+def test_init_applies_profile_to_ledger_unlock_file_and_output(
+    profile: str, home: Path, certmesh: Certmesh
+) -> None:
+    row = PROFILES[profile]
+    result = certmesh("init", "demo", "--profile", profile, *LOCAL)
+    assert result.status == Exit.OK, result.err
+    assert f"{profile}: {describe_profile(row)}" in result.out
+    is_open, policy = read_enrollment_and_policy(home)
+    assert (is_open, policy.approval, policy.operator_required, policy.unattended) == (
+        row.enrollment_open,
+        row.approval,
+        row.operator_required,
+        row.unattended,
+    )
+    assert bool(list(home.rglob("ca-unlock*"))) is row.unattended
+    assert ("ca unlock" in result.out) is not row.unattended
+
+
+@pytest.mark.long
+def test_init_options_override_every_profile_value(home: Path, certmesh: Certmesh) -> None:
+    result = certmesh(
+        *("init", "demo", "--profile", "my-organization", "--open-enrollment", "--no-approval"),
+        *("--no-operator-required", "--unattended", "--json", *LOCAL),
+    )
+    assert result.status == Exit.OK, result.err
+    body = json.loads(result.out)
+    answers = ("enrollment_open", "approval", "operator_required", "unattended")
+    assert [body[answer] for answer in answers] == [True, False, False, True]
+    assert body["profile"] == "my-organization"
+    is_open, policy = read_enrollment_and_policy(home)
+    assert (is_open, policy.approval, policy.unattended) == (True, False, True)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("args", [(), ("--approval",)])
+def test_init_with_just_me_profile_still_configures_the_approval_queue(
+    args: tuple[str, ...], home: Path, certmesh: Certmesh
+) -> None:
+    """`approval.decider` is set even if approval is off, because a later policy may turn it on.
+
+    Without that setting, every join that needs approval is denied.
+    """
+    assert certmesh("init", "demo", "--profile", "just-me", *args, *LOCAL).status == Exit.OK
+    settings = tomllib.loads((home / "certmesh.toml").read_text())
+    assert settings["approval"] == {"decider": "queue"}
+
+
+@pytest.mark.long
+def test_init_profile_prompt_describes_each_profile(home: Path) -> None:
+    args = ("--home", str(home), "init", "home", "--node-name", "atlas", "--listen", "127.0.0.1")
+    status, shown = run_cli_on_pseudo_terminal(args, b"just-me\n\n\n")
+    assert status == Exit.OK, shown
+    assert b"Choose a profile" in shown
+    assert b"no approval is required" in shown
+
+
+@pytest.mark.parametrize(
+    ("setting", "days"),
+    [
+        ("", [365, 365, 0]),
+        ('expired_grace = "0s"', [0, 0, 0]),
+        ('expired_grace = "365d"', [365, 365, 365]),
+    ],
+)
+def test_grace_follows_the_profile_unless_set(
+    tmp_path: Path, setting: str, days: list[int]
+) -> None:
+    path = tmp_path / "certmesh.toml"
+    path.write_text(f"[policy]\n{setting}\n")
+    policies = [build_initial_policy(row, load_settings(path).policy) for row in PROFILES.values()]
+    assert [policy.expired_grace_s // 86_400 for policy in policies] == days

@@ -1,0 +1,46 @@
+"""`--owner` and the `access` commands, through a real console and broker."""
+
+import pytest
+
+from broker.common.certfiles.certificate_formats import build_csr, generate_key
+from broker.common.runtime.exit_codes import Exit
+from tests.support.mesh.ssh_helpers import make_ssh_public_key
+
+pytestmark = pytest.mark.usefixtures("real_broker")
+
+
+def test_every_creating_command_takes_an_owner(certmesh, tmp_path):
+    (key := tmp_path / "id.pub").write_text(make_ssh_public_key())
+    (csr := tmp_path / "badge.csr").write_bytes(build_csr(generate_key("p256"), "badge"))
+    for command in (
+        f"device make phone --use client -o {tmp_path}/phone.p12",
+        f"device sign badge {csr} --use client -o {tmp_path}/badge.pem",
+        "device invite blog --name blog.home.arpa",
+        f"dashboard grant browser -o {tmp_path}/browser.p12",
+        f"ssh sign laptop {key} --role admins",
+        "token create ci",
+    ):
+        result = certmesh(*command.split(), "--owner", "anna")
+        assert result.status == Exit.OK, result.err
+    certmesh("token", "create", "other", "--owner", "bob")
+    listed = certmesh("access", "list", "anna", "--json").body["access"]
+    assert {one["name"]: one["detail"] for one in listed} == {
+        "badge": "",
+        "blog": "",
+        "browser": "dashboard: read",
+        "phone": "",
+        "laptop": "roles: admins",
+        "ci": "scopes: read",
+    }
+
+
+def test_owner_is_set_and_removed_afterward(certmesh):
+    def first_row():
+        return certmesh("access", "list").out.splitlines()[1].split()[:3]
+
+    certmesh("token", "create", "ci")
+    assert certmesh("access", "set-owner", "ci", "anna", "--json").body["changed"]
+    assert certmesh("access", "set-owner", "ci").status == Exit.USAGE
+    assert first_row() == ["anna", "token", "ci"]
+    certmesh("access", "set-owner", "ci", "--none", "--kind", "token")
+    assert first_row() == ["-", "token", "ci"]

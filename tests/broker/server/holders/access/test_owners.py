@@ -1,0 +1,266 @@
+"""Owners select a person's access, and survive a failover, a merge and a restore."""
+
+import hashlib
+from itertools import permutations
+
+import pytest
+
+from broker.common.errors import ConflictError, ForbiddenError, MalformedMessageError, NotFoundError
+from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, SetOwner
+from broker.wire.base import Reply
+from broker.wire.dashboard import GrantDashboardAccess
+from broker.wire.end_access import EndAccess
+from broker.wire.enforcement import AccessView, ListAccess
+from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.failover import ListMergeConflictReviews
+from broker.wire.guests import IssueGuestCertificate, RevokeGuest
+from broker.wire.ids import Service
+from broker.wire.ssh import RevokeSSHUser, SignSSHUserKey
+from broker.wire.tokens import CreateToken
+from tests.support.mesh import backup_helpers
+from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.support.mesh.in_process_broker import make_csr
+from tests.support.mesh.ssh_helpers import make_ssh_public_key
+
+
+@pytest.fixture
+def atlas(make_mesh):
+    return make_mesh()["atlas"]
+
+
+def add_device(node, name, person=""):
+    request = IssueGuestCertificate(
+        name, make_csr(name), (), "client", operator="op", person=person
+    )
+    node.ask(Service.CONSOLE, request, Reply)
+
+
+def add_key(node, name, person=""):
+    request = SignSSHUserKey(name, make_ssh_public_key(), ("admins",), 86_400, "op", person)
+    node.ask(Service.CONSOLE, request, Reply)
+
+
+def add_token(node, name, person=""):
+    digest = hashlib.sha256(f"{name} {person}".encode()).hexdigest()
+    node.ask(Service.CONSOLE, CreateToken(digest, name, ("read",), 0, "op", person), Reply)
+
+
+def add_grant(node, name, person=""):
+    request = GrantDashboardAccess(name, ("read",), make_csr(name), operator="op", owner=person)
+    node.ask(Service.CONSOLE, request, Reply)
+
+
+CREATORS = {"phone": add_device, "laptop": add_key, "ci": add_token, "browser": add_grant}
+
+
+def add_each_kind(node, person):
+    for name, add in CREATORS.items():
+        add(node, name, person)
+
+
+def set_owner(node, name, person, kind=None, *, by_session=False):
+    request = SetOwner(kind, name, person, "op", by_session)
+    return node.ask(Service.CONSOLE, request, OwnerChange).changed
+
+
+def list_owners(node):
+    view = node.ask(Service.CONSOLE, ListOwners(), OwnersView)
+    return {one.name: one.person for one in view.access}
+
+
+def find(node, name):
+    view = node.ask(Service.CONSOLE, ListAccess(name), AccessView)
+    return {one.name: one.match for one in view.access}
+
+
+def test_search_finds_owned_and_unowned_access_but_not_that_of_others(atlas):
+    add_device(atlas, "pixel", "Anna")
+    add_device(atlas, "gift-from-anna", "bob")
+    add_device(atlas, "work", "anna@example.org")
+    add_device(atlas, "tablet-anna")
+    add_token(atlas, "anna")
+    similar = {"tablet-anna": "similar", "work": "similar"}
+    assert find(atlas, "anna") == {"pixel": "owned", "anna": "exact"} | similar
+    assert "work" not in find(atlas, "anna@example.com")
+    assert list(list_owners(atlas).values()) == ["anna", "anna@example.org", "bob", "", ""]
+
+
+def test_no_person_is_inferred_from_a_device(atlas):
+    for name in ("phone", "anna", "phone-anna", "phone-bob"):
+        add_device(atlas, name)
+    assert find(atlas, "phone-anna") == {"phone-anna": "exact"}
+
+
+def test_renewal_keeps_the_owner_and_a_reused_name_does_not(atlas):
+    add_device(atlas, "phone", "anna")
+    add_device(atlas, "phone")
+    assert list_owners(atlas) == {"phone": "anna"}
+    atlas.ask(Service.CONSOLE, RevokeGuest("phone", "lost", "op"), Reply)
+    add_device(atlas, "phone")
+    assert list_owners(atlas) == {"phone": ""}
+
+
+def test_second_key_keeps_the_owner_when_the_first_is_revoked(atlas):
+    add_key(atlas, "laptop", "anna")
+    (first,) = atlas.broker.ledger.list_ssh_user_certificates("laptop")
+    add_key(atlas, "laptop")
+    atlas.ask(Service.CONSOLE, RevokeSSHUser("", first.key_hash, operator="op"), Reply)
+    assert find(atlas, "anna") == {"laptop": "owned"}
+
+
+def test_refused_owner_creates_and_changes_nothing(atlas):
+    add_each_kind(atlas, "anna")
+    for name, add in CREATORS.items():
+        with pytest.raises(ConflictError):
+            add(atlas, name, "bob")
+        for person in (" ", "--yes", "a\nb", "a/b", "é" * 200):
+            with pytest.raises(MalformedMessageError):
+                add(atlas, "new", person)
+    assert list_owners(atlas) == dict.fromkeys(CREATORS, "anna")
+
+
+def test_set_owner_needs_one_match(atlas):
+    add_device(atlas, "ci")
+    add_token(atlas, "ci")
+    with pytest.raises(NotFoundError):
+        set_owner(atlas, "c", "anna")
+    with pytest.raises(ConflictError):
+        set_owner(atlas, "ci", "anna")
+    changes = [set_owner(atlas, "ci", one, AccessKind.TOKEN) for one in ("anna", "anna", "", "")]
+    assert changes == [True, False, True, False]
+
+
+def test_session_can_neither_hide_access_nor_have_more_of_it_ended(atlas):
+    add_each_kind(atlas, "")
+    set_owner(atlas, "phone", "anna")
+    for name, person in (("ci", "bob"), ("laptop", "bob"), ("phone", "bob"), ("phone", "")):
+        with pytest.raises(ForbiddenError):
+            set_owner(atlas, name, person, by_session=True)
+    add_device(atlas, "tablet-anna")
+    set_owner(atlas, "tablet-anna", "bob", by_session=True)
+    assert find(atlas, "bob") == {"tablet-anna": "owned"}
+    assert "tablet-anna" in find(atlas, "anna")
+    set_owner(atlas, "tablet-anna", "bob")
+    assert "tablet-anna" not in find(atlas, "anna")
+
+
+def test_owner_is_refused_whole_while_a_standby_is_too_old(make_mesh):
+    mesh = make_mesh("birch")
+    mesh.levels["birch"] = ROOT_KEY_LEVEL
+    mesh.run(1_000)
+    mesh.nominate_standby("birch")
+    mesh.run(2_000)
+    for name, add in CREATORS.items():
+        with pytest.raises(ConflictError, match="birch"):
+            add(mesh["atlas"], name, "anna")
+    assert list_owners(mesh["atlas"]) == {}
+    add_each_kind(mesh["atlas"], "")
+    assert end_access(mesh["atlas"], "phone").changed
+
+
+def test_owners_survive_a_failover(make_mesh):
+    mesh = make_mesh("birch", "cedar")
+    mesh.nominate_standby("birch")
+    add_each_kind(mesh["atlas"], "anna")
+    mesh.run(3_000)
+    stop_primary_and_await_failover(mesh)
+    assert find(mesh["birch"], "anna") == dict.fromkeys(CREATORS, "owned")
+
+
+def test_owners_survive_a_merge_and_the_newer_primary_wins(make_mesh):
+    mesh = make_mesh("birch", "cedar")
+    mesh.nominate_standby("birch")
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    add_device(atlas, "tablet")
+    mesh.run(3_000)
+    mesh.partition("atlas", "birch")
+    add_each_kind(atlas, "anna")
+    add_token(atlas, "both", "anna")
+    set_owner(atlas, "tablet", "anna")
+    atlas.down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    assert list_owners(birch) == {"tablet": ""}
+    set_owner(birch, "tablet", "bob")
+    add_token(birch, "both", "bob")
+    atlas.down = False
+    mesh.cuts.clear()
+    mesh.run(15_000)
+    assert find(birch, "anna") == dict.fromkeys(CREATORS, "owned") | {"both": "similar"}
+    assert find(birch, "bob") == {"tablet": "owned", "both": "similar"}
+    for node in (atlas, birch):
+        assert node.broker.ledger.find_corrupt_derived_tables() == ()
+
+
+def end_access(node, person, **options):
+    return node.ask(Service.CONSOLE, EndAccess(person, operator="op", **options), Reply)
+
+
+def grant_access_to_anna(node):
+    add_each_kind(node, "anna")
+    for add in (add_device, add_key, add_token):
+        add(node, "anna")
+    set_owner(node, "tablet", "anna")
+    add_key(node, "spared")
+    add_device(node, "phone-bob", "bob")
+
+
+def replace_annas_phone(node):
+    end_access(node, "bob", dry_run=True)
+    for _ in range(2):
+        end_access(node, "anna", keep=("spared",))
+    add_device(node, "new-phone", "anna")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("on_former", "on_new"), list(permutations((grant_access_to_anna, replace_annas_phone)))
+)
+def test_merge_reports_the_access_that_an_ending_missed(make_mesh, on_former, on_new):
+    mesh = make_mesh("birch", "cedar")
+    mesh.nominate_standby("birch")
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    add_device(atlas, "tablet")
+    add_key(atlas, "spared", "anna")
+    mesh.run(3_000)
+    mesh.partition("atlas", "birch")
+    on_former(atlas)
+    atlas.down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    on_new(birch)
+    atlas.down = False
+    mesh.cuts.clear()
+    mesh.run(15_000)
+    reviews = birch.ask(Service.CONSOLE, ListMergeConflictReviews(), Reply).reviews
+    assert sorted(one.todo[0].partition("certmesh ")[2] for one in reviews) == [
+        *(f"device revoke {name}" for name in ("anna", "browser", "phone", "tablet")),
+        *("ssh revoke anna", "ssh revoke laptop", "token revoke anna", "token revoke ci"),
+    ]
+    for node in (atlas, birch):
+        assert node.broker.ledger.find_corrupt_derived_tables() == ()
+
+
+def test_owners_survive_a_restore(make_mesh):
+    mesh = make_mesh("nas")
+    add_each_kind(atlas := mesh["atlas"], "anna")
+    mesh.run(3_000)
+    backup, kit = backup_helpers.take_backup(atlas.broker), atlas.broker.creation.recovery
+    atlas = backup_helpers.restore_node_from_backup(mesh, backup, kit)
+    backup_helpers.run_until_restored_node_is_primary(mesh, atlas, 600_000)
+    assert find(atlas, "anna") == dict.fromkeys(CREATORS, "owned")
+
+
+def test_standby_knows_an_owner_without_the_primary(make_mesh):
+    mesh = make_mesh("birch")
+    mesh.nominate_standby("birch")
+    add_each_kind(mesh["atlas"], "anna")
+    mesh.run(3_000)
+    mesh.partition("atlas", "birch")
+    view = mesh["birch"].ask(Service.CONSOLE, ListOwners("phone"), OwnersView)
+    assert [(one.name, one.person) for one in view.access] == [("phone", "anna")]
+
+
+def test_grant_with_exactly_an_owners_name_is_listed_as_theirs(atlas):
+    add_device(atlas, "pixel", "anna")
+    add_grant(atlas, "anna")
+    add_grant(atlas, "anna-laptop")
+    assert list_owners(atlas) == {"pixel": "anna", "anna": "anna", "anna-laptop": ""}

@@ -1,0 +1,172 @@
+"""Decide whether the client certificate that a proxy forwards may pass.
+
+The proxy has verified that the client has the key. Everything else is verified here, and anything
+unexpected is refused.
+"""
+
+import base64
+import functools
+import re
+from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
+from urllib.parse import quote, unquote
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
+from broker.wire.revocation_checks import MEMBER_PREFIX, NO_HOLDERS, RevokedHolders
+from workers.shared.certificates import revoked
+
+Verdict = Literal["invalid", "expired", "revoked", "not-permitted", "no-crl"]
+
+CERTIFICATE_HEADERS = {
+    "caddy": "X-Client-Cert",
+    "nginx": "X-Client-Cert",
+    "traefik": "X-Forwarded-Tls-Client-Cert",
+}
+CACHE_SIZE = 4096
+_PATH = re.compile(r"/check(?:/(caddy|nginx|traefik)(?:/([^/]+))?)?")
+_PEM = re.compile(r"-----BEGIN CERTIFICATE-----\n([^-]+)-----END CERTIFICATE-----\n?")
+
+
+class RefusedError(Exception):
+    """The request must not reach the application."""
+
+    def __init__(self, verdict: Verdict) -> None:
+        super().__init__(verdict)
+        self.verdict = verdict
+
+
+class Site(NamedTuple):
+    """The proxy that asks, and the holders that it permits. None permits every holder."""
+
+    proxy: str
+    permitted: Sequence[str] | None
+
+
+class Holder(NamedTuple):
+    """A verified certificate. Its validity ends with that of its issuer at the latest."""
+
+    name: str
+    identity: revoked.Identity
+    not_before: float
+    not_after: float
+
+
+def parse_path(path: str) -> Site | None:
+    """Parse `/check/PROXY[/NAME,...]`, or return None. Plain `/check` is for Caddy.
+
+    The names are not in the query string, because Caddy passes on the client's own.
+    """
+    match = _PATH.fullmatch(path)
+    return match and Site(match[1] or "caddy", match[2].split(",") if match[2] else None)
+
+
+def decode_header(proxy: str, values: Sequence[str]) -> bytes:
+    """Return the DER certificate, given all values of the proxy's header.
+
+    Caddy sends base64, Traefik a comma-separated chain of the same, and nginx percent-encoded PEM.
+    A `+` is never a space.
+    """
+    if len(values) != 1:
+        raise RefusedError("invalid")
+    text = values[0]
+    if proxy == "traefik":
+        text = unquote(text).partition(",")[0]  # Traefik 2 percent-encodes it
+    elif proxy == "nginx":
+        match = _PEM.fullmatch(unquote(text))
+        if match is None:
+            raise RefusedError("invalid")
+        text = match[1].replace("\n", "")
+    try:
+        return base64.b64decode(text, validate=True)
+    except ValueError:
+        raise RefusedError("invalid") from None
+
+
+class Checker:
+    """Judges certificates against one version of the intermediates and the revocations.
+
+    In a rollover, the CRLs of both CAs list the same serials, so one CRL is enough.
+
+    Args:
+        issuers: The trusted intermediates (DER).
+        crl: A CRL that the broker has verified (DER), or empty if there is none.
+        serials: Further revoked serials, in hex.
+    """
+
+    def __init__(
+        self,
+        issuers: Iterable[bytes],
+        crl: bytes,
+        serials: Iterable[str] = (),
+        holders: RevokedHolders = NO_HOLDERS,
+    ) -> None:
+        self._issuers = [x509.load_der_x509_certificate(der) for der in issuers]
+        numbers = {int(serial, 16) for serial in serials}
+        self._next_update = 0.0
+        if crl:
+            parsed = x509.load_der_x509_crl(crl)
+            numbers.update(entry.serial_number for entry in parsed)
+            self._next_update = parsed.next_update_utc.timestamp() if parsed.next_update_utc else 0
+        self._revocations = revoked.Revocations(numbers, holders)
+        self._identify = functools.lru_cache(CACHE_SIZE)(self._verify)
+
+    def admit(self, site: Site, header_values: Sequence[str], now: int) -> str:
+        """Return the name of the certificate's holder, or raise `RefusedError`."""
+        if now > self._next_update:
+            raise RefusedError("no-crl")
+        holder = self._identify(decode_header(site.proxy, header_values))
+        if self._revocations.cover(holder.identity, now):
+            raise RefusedError("revoked")
+        if not holder.not_before <= now <= holder.not_after:
+            raise RefusedError("expired")
+        if site.permitted is not None and holder.name not in site.permitted:
+            raise RefusedError("not-permitted")
+        return holder.name
+
+    def _verify(self, der: bytes) -> Holder:
+        try:
+            leaf = load_third_party_certificate(der)
+            # A reissued intermediate has the same key as its predecessor.
+            signers = [issuer for issuer in self._issuers if _is_issued_by(leaf, issuer)]
+            if not signers:
+                raise RefusedError("invalid")
+            issuer_not_after = max(issuer.not_valid_after_utc for issuer in signers)
+            return Holder(
+                _read_holder_name(leaf),
+                revoked.read_identity(leaf),
+                leaf.not_valid_before_utc.timestamp(),
+                min(leaf.not_valid_after_utc, issuer_not_after).timestamp(),
+            )
+        except PARSE_ERRORS:
+            raise RefusedError("invalid") from None
+
+
+def _is_issued_by(leaf: x509.Certificate, issuer: x509.Certificate) -> bool:
+    try:
+        leaf.verify_directly_issued_by(issuer)
+    except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError):
+        return False
+    return True
+
+
+def _read_holder_name(leaf: x509.Certificate) -> str:
+    """Return `member:HOST` for a member, and the label for a guest or a service.
+
+    Only members have certificates for both uses. A server guest's common name may be any of its DNS
+    names, but a client guest's is always its label. Quoting keeps it from imitating a member.
+    """
+    usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
+    if ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
+        raise RefusedError("invalid")
+    is_member = ExtendedKeyUsageOID.SERVER_AUTH in usages
+    names = [str(part.value) for part in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    if is_member and not names:  # the host name is too long for a common name
+        sans = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = sans.get_values_for_type(x509.DNSName)[:1]
+    if len(names) != 1:
+        raise RefusedError("invalid")
+    return (MEMBER_PREFIX if is_member else "") + quote(names[0], safe="@+")
