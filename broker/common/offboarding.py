@@ -32,7 +32,7 @@ _PERSONAL_KINDS = (*_REMOTE_KINDS, AccessKind.SSH_USER, AccessKind.TOKEN)
 _SHORTFALLS = (ProblemCode.ACCESS_REMAINS, ProblemCode.SSH_KEYS_NOT_REVOKED)
 
 
-class Primary(Protocol):
+class AccessBackend(Protocol):
     def call(self, request: APIRequest[R]) -> R:
         """Search for access, or revoke one entry."""
 
@@ -49,7 +49,7 @@ class Primary(Protocol):
         """Return whether a device, service or host has this name."""
 
 
-def end_access(primary: Primary, request: wire.EndAccess) -> wire.EndAccessAnswer:
+def end_access(primary: AccessBackend, request: wire.EndAccess) -> wire.EndAccessAnswer:
     plan = _plan(primary, request)
     _require_exact_blocks(primary, plan.access)
     if request.dry_run:
@@ -90,7 +90,7 @@ def _disown(access: Access) -> Access:
     return replace(access, match="similar") if access.match == "owned" else access
 
 
-def _plan(primary: Primary, request: wire.EndAccess) -> wire.EndAccessAnswer:
+def _plan(primary: AccessBackend, request: wire.EndAccess) -> wire.EndAccessAnswer:
     view = primary.call(ListAccess(request.person))
     own = [*view.access, *_list_sign_ins(view, request)]
     matches = list(own)
@@ -155,7 +155,7 @@ def _list_sign_ins(view: AccessView, request: wire.EndAccess) -> list[Access]:
 
 
 def _iter_unrecorded(
-    primary: Primary, view: AccessView, request: wire.EndAccess, chosen: tuple[Access, ...]
+    primary: AccessBackend, view: AccessView, request: wire.EndAccess, chosen: tuple[Access, ...]
 ) -> Iterator[Access]:
     """Yield what the CA may have issued under the typed names, and then lost.
 
@@ -173,15 +173,15 @@ def _iter_unrecorded(
             yield Access("unrecorded device", name, command, kind=kind, match="exact")
 
 
-def _is_unused_ssh_label(primary: Primary, name: str) -> bool:
+def _is_unused_ssh_label(primary: AccessBackend, name: str) -> bool:
     return re.fullmatch(NAME_PATTERN, name) is not None and not primary.has_ssh_user(name)
 
 
-def _is_unused_device_name(primary: Primary, name: str) -> bool:
+def _is_unused_device_name(primary: AccessBackend, name: str) -> bool:
     return is_dns_name(name) and name.islower() and not primary.has_holder(name)
 
 
-def _require_exact_blocks(primary: Primary, chosen: tuple[Access, ...]) -> None:
+def _require_exact_blocks(primary: AccessBackend, chosen: tuple[Access, ...]) -> None:
     """A block covers every account that has used the name, so all of them must be chosen."""
     people = _names(_of_kind(chosen, AccessKind.SIGN_IN))
     for name in sorted(people):
@@ -199,7 +199,7 @@ def _require_exact_blocks(primary: Primary, chosen: tuple[Access, ...]) -> None:
 
 
 def _carry_out(
-    primary: Primary, request: wire.EndAccess, plan: wire.EndAccessAnswer
+    primary: AccessBackend, request: wire.EndAccess, plan: wire.EndAccessAnswer
 ) -> wire.EndAccessAnswer:
     """Revoke each entry. One that fails is reported, and does not spare the others."""
     ended, problems, changed = [], [], False
@@ -237,7 +237,7 @@ def _describe_failure(access: Access, error: MeshError) -> Problem:
 
 
 def _revoke(
-    primary: Primary, request: wire.EndAccess, access: Access, *, force: bool
+    primary: AccessBackend, request: wire.EndAccess, access: Access, *, force: bool
 ) -> Problem | None:
     """Revoke one entry as its own route would, and return what that does not cover."""
     name, reason, operator = access.name, request.reason, request.operator

@@ -5,7 +5,13 @@ Only a new alert event needs a line in `EVENT_TIMING`, because no rule holds an 
 """
 
 from broker.common.duration import format_duration
-from broker.server.monitoring.health.rules import RULES, After, Covered, Never, Rule
+from broker.server.monitoring.health.rules import (
+    RULES,
+    AlertAfter,
+    CoveredByEvent,
+    NoAlert,
+    ProblemRule,
+)
 from broker.wire.problems import ProblemCode as Code
 from contrib.generate.markdown_tables import read_enum_member_docstring
 
@@ -112,7 +118,7 @@ def _render_meaning(code: Code) -> str:
     return f"### `{code}`\n\n{read_enum_member_docstring(Code, code)}"
 
 
-def _render_problem(code: Code, rule: Rule) -> str:
+def _render_problem(code: Code, rule: ProblemRule) -> str:
     return (
         f"{_render_meaning(code)}\n\n"
         f"- Severity: {rule.severity}\n"
@@ -121,18 +127,18 @@ def _render_problem(code: Code, rule: Rule) -> str:
     )
 
 
-def _describe_alert(code: Code, rule: Rule) -> str:
+def _describe_alert(code: Code, rule: ProblemRule) -> str:
     alert = rule.alert
-    if isinstance(alert, After):
+    if isinstance(alert, AlertAfter):
         return f"`problem.raised` after {format_duration(alert.delay_s)}{_describe_causes(alert)}"
-    if isinstance(alert, Covered):
+    if isinstance(alert, CoveredByEvent):
         return f"none of its own. The primary sends `{alert.event}` for the cause"
-    if isinstance(alert, Never):
+    if isinstance(alert, NoAlert):
         return f"none. {alert.reason.removesuffix('.')}"
     return f"`{alert}` {_CODE_TIMING.get(code) or EVENT_TIMING[alert]}"
 
 
-def _describe_causes(alert: After) -> str:
+def _describe_causes(alert: AlertAfter) -> str:
     """Name the problems that hold the alert back, unless they are too many to read."""
     match alert.unless:
         case ():
@@ -143,7 +149,7 @@ def _describe_causes(alert: After) -> str:
             return ", unless a likely cause is listed too"
 
 
-def _describe_remedy(code: Code, rule: Rule) -> str:
+def _describe_remedy(code: Code, rule: ProblemRule) -> str:
     command = rule.command.format(subject="NAME")
     where = " on the affected host" if rule.on_subject else ""
     guide = _GUIDES.get(code) or _GUIDES.get(code.partition(".")[0])

@@ -30,10 +30,10 @@ async def watch(paths: Paths, outbound: OutboundSettings, broker: BrokerRequeste
 
 
 async def _try_provider(paths: Paths, outbound: OutboundSettings, issuer: str) -> str:
-    from workers.shared.oidc import Provider  # noqa: PLC0415 (requests takes memory)
+    from workers.shared.oidc import OIDCProvider  # noqa: PLC0415 (requests takes memory)
 
     try:
-        await Provider(paths, outbound, issuer).ask(Provider.fetch_keys)
+        await OIDCProvider(paths, outbound, issuer).ask(OIDCProvider.fetch_keys)
     except PeerUnreachableError as error:
         return f"{error.detail[:700]}; {error.hint}"
     return ""

@@ -21,9 +21,9 @@ def build_login_routes(paths: Paths, outbound: OutboundSettings) -> tuple[routes
                 hint="upgrade certmesh on the primary",
             )
 
-        from workers.shared.oidc import Provider  # noqa: PLC0415 (requests takes memory)
+        from workers.shared.oidc import OIDCProvider  # noqa: PLC0415 (requests takes memory)
 
-        provider = Provider(paths, outbound, wanted.issuer)
+        provider = OIDCProvider(paths, outbound, wanted.issuer)
         try:
             config, warnings = await provider.ask(lambda p: p.test(wanted))
         except PeerUnreachableError as error:  # to the CLI, that would mean another node

@@ -1,7 +1,7 @@
 """Installs an X.509 certificate, and drives its deployment through `deployment.machine`.
 
 The host certificate and every service certificate go through this code. They differ only in their
-hooks and their `Rules`.
+hooks and their `DeploymentRules`.
 
 A certificate that failed to deploy stays on disk and is retried before a new one is requested. A
 deployment that a kill or shutdown has interrupted continues at the next start. If the saved state
@@ -27,8 +27,14 @@ from broker.wire.work import DryRunHookResult, InstallResult
 from workers.renewal import outcomes, reusable_certificate
 from workers.renewal.client_paths import ClientPaths, HostPath
 from workers.renewal.deployment import driver, host_report, machine
-from workers.renewal.deployment.observer import Observer
-from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
+from workers.renewal.deployment.observer import DeploymentObserver
+from workers.renewal.deployment.records import (
+    DeploymentHealth,
+    DeploymentProgress,
+    DeploymentRecord,
+    DeploymentRules,
+    Observation,
+)
 from workers.renewal.deployment.state_file import StateFile
 from workers.renewal.deployment.tls_target import TLSTarget
 from workers.renewal.hookset import HookSet, build_hook_environment
@@ -52,17 +58,17 @@ class CertificateDeployer(msgspec.Struct, dict=True):
     prober: TLSPortProber
     policy: RenewalSettings
     server_name: str
-    rules: Rules = Rules()
+    rules: DeploymentRules = DeploymentRules()
     paths: tuple[ClientPaths, ...] = ()
     _logged_damage: str = ""
 
     @cached_property
-    def observer(self) -> Observer:
+    def observer(self) -> DeploymentObserver:
         paths = self.paths or [
             HostPath(self.prober, target, self.store.directory, self.server_name)
             for target in self.policy.probe
         ]
-        return Observer(self.hooks, self.prober, self.rules, paths)
+        return DeploymentObserver(self.hooks, self.prober, self.rules, paths)
 
     @cached_property
     def state_file(self) -> StateFile:
@@ -193,7 +199,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
     def reset_retries(self) -> None:
         self.state_file.write(machine.reset_retries(self.state_file.read()))
 
-    def describe_state(self) -> Health | None:
+    def describe_state(self) -> DeploymentHealth | None:
         """Return what was last observed, if anything."""
         health = self.state_file.read().health
         return health if health.serial else None
@@ -242,8 +248,10 @@ class CertificateDeployer(msgspec.Struct, dict=True):
     ) -> InstallResult:
         return self._drive(live, self._begin(live, event, previous))
 
-    def _begin(self, live: LiveCertificate, event: outcomes.HookEvent, previous: str) -> State:
-        attempt = Progress(
+    def _begin(
+        self, live: LiveCertificate, event: outcomes.HookEvent, previous: str
+    ) -> DeploymentRecord:
+        attempt = DeploymentProgress(
             serial=live.serial,
             not_after=live.not_after,
             event=event,
@@ -252,12 +260,12 @@ class CertificateDeployer(msgspec.Struct, dict=True):
         )
         return machine.begin(self.state_file.read(), attempt)
 
-    def _begin_again(self, live: LiveCertificate) -> State:
+    def _begin_again(self, live: LiveCertificate) -> DeploymentRecord:
         previous = self.store.get_previous_version_name()
         return self._begin(live, "renewed" if previous else "issued", previous)
 
     def _drive(
-        self, live: LiveCertificate, state: State, seen: Observation | None = None
+        self, live: LiveCertificate, state: DeploymentRecord, seen: Observation | None = None
     ) -> InstallResult:
         target = TLSTarget(self.store, self.hooks, self.observer, self.policy, live, state.progress)
         seen = target.add_fallback(seen) if seen else None
@@ -266,7 +274,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
             log(EventName.CERTIFICATE_SERVED_MISMATCH, host=live.host, detail=health.detail)
         return InstallResult(live.serial, health.state, health.detail, target.hook_ms)
 
-    def _save(self, state: State) -> None:
+    def _save(self, state: DeploymentRecord) -> None:
         before = self.state_file.read()
         if state == before:
             return
@@ -284,7 +292,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
         is_left_to_checks = state.progress.phase == "waiting" and self.rules.is_slow
         return live if state.progress.is_pending and not is_left_to_checks else None
 
-    def _load_if_check_is_due(self, state: State) -> LiveCertificate | None:
+    def _load_if_check_is_due(self, state: DeploymentRecord) -> LiveCertificate | None:
         live = self.store.load_live_certificate() if self.observer.is_due(state) else None
         return live if live is not None and _describes(state, live) else None
 
@@ -297,7 +305,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
             yield acquired
 
 
-def _describes(state: State, live: LiveCertificate) -> bool:
+def _describes(state: DeploymentRecord, live: LiveCertificate) -> bool:
     """Return whether a state accounts for the certificate that is live."""
     progress = state.progress
     if progress.phase == "rolling_back" and live.version == progress.previous:

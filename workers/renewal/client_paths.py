@@ -95,7 +95,7 @@ class ClientPaths:
     ) -> None:
         self._wildcards_file = directory / WILDCARDS_FILE
         self._prober, self._target = prober, target
-        self._budget = port_budget.Share(target, config)
+        self._budget = port_budget.PortBudgetShare(target, config)
         self._listeners = _Listeners()
         self._paths: deque[tuple[str, ProbeResult]] = deque()
         self._verdict: ProbeResult | None = None

@@ -1,6 +1,6 @@
 """Limit the routine connections that this process makes to each port.
 
-Every service and site test holds a `Share` of a port's budget. The shares that are in use divide
+Every service and site test holds a share of a port's budget. The shares that are in use divide
 the budget equally, so none can starve another. Work that follows an event, such as a deployment or
 a revocation, neither waits nor is charged.
 """
@@ -20,11 +20,11 @@ CREDIT_MS = 30_000
 """A share may be this far ahead of its budget, which allows short bursts at a web server."""
 QUIET_SERVERS = ("postfix", "dovecot", "postgresql", "mariadb", "mosquitto")
 
-_shares: "weakref.WeakSet[Share]" = weakref.WeakSet()
+_shares: "weakref.WeakSet[PortBudgetShare]" = weakref.WeakSet()
 _lock = threading.Lock()
 
 
-class Share:
+class PortBudgetShare:
     """One user's part of a port's budget. Keep it for as long as the port is checked.
 
     It also enforces the service's `--probe-interval`. A short one raises a quiet port's budget.
@@ -70,7 +70,7 @@ def is_quiet(target: str) -> bool:
     return any(share.is_quiet for share in _list_shares(_identify_port(target)))
 
 
-def _list_shares(port: tuple[str, int]) -> list[Share]:
+def _list_shares(port: tuple[str, int]) -> list[PortBudgetShare]:
     with _lock:
         return [share for share in _shares if share.port == port]
 

@@ -26,7 +26,12 @@ from broker.common.units import DAY_S, UnixSeconds, compute_backoff_ms, compute_
 from broker.wire.ssh import SSHHostCertificate, SSHHostKeyBody, SSHTrustView
 from broker.wire.ssh_trust import ALLOW_MAX, UNCHECKED, AllowedRole, SSHAnchors, SSHHostReport
 from workers.renewal.deployment import driver, machine
-from workers.renewal.deployment.records import Health, Progress, Rules, State
+from workers.renewal.deployment.records import (
+    DeploymentHealth,
+    DeploymentProgress,
+    DeploymentRecord,
+    DeploymentRules,
+)
 from workers.renewal.deployment.ssh_target import SSHTarget
 from workers.renewal.outcomes import DETAIL_LENGTH_MAX
 from workers.shared.loop import WorkerContext
@@ -58,7 +63,7 @@ class SSHHostMaintainer:
         self._needs_retry = False
         self._sshd: sshd.Daemon | None = None
         self._confirmed_load_ns = 0
-        self._deployment = State()
+        self._deployment = DeploymentRecord()
         self._deployment_hint = ""
         self._run_id = ""
         self.report = UNCHECKED
@@ -203,7 +208,7 @@ class SSHHostMaintainer:
             )
         if setup.run_id != self._run_id or not _is_good_for_a_day(previous, key, view):
             self._run_id = setup.run_id
-            self._deployment = State()
+            self._deployment = DeploymentRecord()
         is_paused = machine.is_paused(self._deployment, issued.serial, wall_clock_s())
         if not is_paused and openssh.write_if_changed(
             openssh.HOST_CERTIFICATE, f"{answer.certificate}\n".encode()
@@ -221,7 +226,7 @@ class SSHHostMaintainer:
             result.state, result.detail, issued.serial, hint=hint, not_after=not_after
         )
 
-    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> Health:
+    def _deploy(self, server: SSHServer, certificate: str, previous: str) -> DeploymentHealth:
         """Have sshd serve the installed certificate."""
         self._ctx.send_heartbeat(5 * openssh.TOOL_TIMEOUT_S * 1000)
         target = SSHTarget(server, self._sshd, certificate, previous, self._wait)
@@ -230,8 +235,10 @@ class SSHHostMaintainer:
             return self._deployment.health
         try:
             # Nothing is saved, because each check starts by asking sshd what it serves.
-            state = machine.begin(self._deployment, Progress(serial=target.serial))
-            state = driver.run(target, _note_expiry(state, previous), Rules(), save=lambda _: None)
+            state = machine.begin(self._deployment, DeploymentProgress(serial=target.serial))
+            state = driver.run(
+                target, _note_expiry(state, previous), DeploymentRules(), save=lambda _: None
+            )
         finally:
             if target.was_reloaded:
                 self._find_sshd(server)
@@ -244,13 +251,13 @@ class SSHHostMaintainer:
         self._ctx.send_heartbeat(4 * openssh.TOOL_TIMEOUT_S * 1000)
 
 
-def _note_expiry(state: State, previous: str) -> State:
+def _note_expiry(state: DeploymentRecord, previous: str) -> DeploymentRecord:
     """Record when the certificate being replaced expires, which ends a pause."""
     info = parse_certificate(previous)
     if info is None or info.serial == state.progress.serial:
         return state
     health = replace(state.health, in_use=info.serial, in_use_until=UnixSeconds(info.not_after))
-    return State(health, replace(state.progress, before=health))
+    return DeploymentRecord(health, replace(state.progress, before=health))
 
 
 def _is_up_to_date(setup: SSHSetup, anchors: SSHAnchors) -> bool:

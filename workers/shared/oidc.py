@@ -64,7 +64,7 @@ class _TokenError(msgspec.Struct, frozen=True):
     error_description: str = ""
 
 
-class Provider:
+class OIDCProvider:
     """Blocking requests to one provider. Use `ask` from an event loop."""
 
     def __init__(self, paths: Paths, outbound: OutboundSettings, issuer: str) -> None:
@@ -72,7 +72,7 @@ class Provider:
         self._sockets = OpenSockets()
         self._date = ""
 
-    async def ask(self, call: Callable[["Provider"], T]) -> T:
+    async def ask(self, call: Callable[["OIDCProvider"], T]) -> T:
         """Run `call` in a thread.
 
         Raises:

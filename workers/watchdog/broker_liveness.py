@@ -8,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common.units import Millis
-from workers.watchdog.cpu_activity import Activity
+from workers.watchdog.cpu_activity import ProcessActivity
 from workers.watchdog.restart_rules import BOOT, STALL_MS
 
 BUSY_MS = 120_000
@@ -37,7 +37,7 @@ class BrokerLiveness(msgspec.Struct, frozen=True):
     is_waiting: bool = True
     answered: bool = False
     active_ms: Millis = BOOT
-    activity: Activity | None = None
+    activity: ProcessActivity | None = None
     was_blocked: bool = False
 
     def observe(
@@ -46,7 +46,7 @@ class BrokerLiveness(msgspec.Struct, frozen=True):
         asked_ms: Millis,
         heard_ms: Millis | None,
         now_ms: Millis,
-        activity: Activity | None = None,
+        activity: ProcessActivity | None = None,
     ) -> "BrokerLiveness":
         """Return the updated state after one check.
 
@@ -71,7 +71,7 @@ class BrokerLiveness(msgspec.Struct, frozen=True):
         was_blocked = state.was_blocked or (activity is not None and activity.is_blocked)
         return replace(state, checked_ms=now_ms, activity=activity, was_blocked=was_blocked)
 
-    def is_active(self, activity: Activity | None) -> bool:
+    def is_active(self, activity: ProcessActivity | None) -> bool:
         """Return whether the broker has done something since the previous check."""
         if activity is None or self.activity is None:
             return not self.answered  # without evidence, give a new broker its full time

@@ -8,7 +8,7 @@ _STATE, _USER_TICKS, _SYSTEM_TICKS = 0, 11, 12
 """Fields of `stat`, counted from the one after the name."""
 
 
-class Activity(NamedTuple):
+class ProcessActivity(NamedTuple):
     """Whether a process computes, polls or waits for a disk.
 
     Attributes:
@@ -22,7 +22,7 @@ class Activity(NamedTuple):
     is_blocked: bool = False
 
 
-def read_activity(pid: int) -> Activity | None:
+def read_activity(pid: int) -> ProcessActivity | None:
     """Return a process's activity, or None if it is unreadable."""
     threads, states = Path(f"/proc/{pid}/task"), set()
     try:
@@ -34,7 +34,9 @@ def read_activity(pid: int) -> Activity | None:
     except OSError:
         return None
     switches = sum(int(line.split()[1]) for line in status if "ctxt_switches:" in line)
-    return Activity(int(main[_USER_TICKS]) + int(main[_SYSTEM_TICKS]), switches, "D" in states)
+    return ProcessActivity(
+        int(main[_USER_TICKS]) + int(main[_SYSTEM_TICKS]), switches, "D" in states
+    )
 
 
 def _read_stat(thread: Path) -> list[str]:

@@ -94,7 +94,7 @@ def _wait_until_open(ctx: CLIContext, address: str) -> bool:
 
 
 def _print_acme_enable_result(
-    ctx: CLIContext, endpoint: ACMEEndpointsView, change: shared_settings.Outcome
+    ctx: CLIContext, endpoint: ACMEEndpointsView, change: shared_settings.SharedSettingsChange
 ) -> None:
     _print_endpoint_summary(ctx, endpoint)
     ctx.screen.print_note(f"open TCP port {endpoint.port} in any firewall {change.scope}")

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 import click
 
 from broker.cli.context import CLIContext
-from broker.cli.node.service_dns import Server, find_notes, list_own_addresses
+from broker.cli.node.service_dns import ServiceAddresses, find_notes, list_own_addresses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
@@ -109,7 +109,7 @@ def _choose_https(ctx: CLIContext) -> bool:
 
 def _print_https_notes(ctx: CLIContext, url: str) -> None:
     """The link has a name if the host's certificate lacks its current address."""
-    server = Server((urlsplit(url).hostname or "",), (), list_own_addresses(ctx.settings))
+    server = ServiceAddresses((urlsplit(url).hostname or "",), (), list_own_addresses(ctx.settings))
     for note in find_notes([server]):
         ctx.screen.print_note(f"{note.detail}; {note.hint}")
     ctx.screen.print_note(

@@ -86,7 +86,7 @@ def _check_server(setup: SSHSetup, recorded: SSHServer, *, is_root: bool) -> Ite
         yield _describe_usage(sshd_usage.check(recorded, daemon))
 
 
-def _describe_usage(usage: sshd_usage.Usage) -> Finding:
+def _describe_usage(usage: sshd_usage.SSHFileUsage) -> Finding:
     if usage.problem:
         is_ignored = "no" in {usage.user_ca, usage.user_krl}
         return Finding(NAME, "fail" if is_ignored else "warn", usage.problem, usage.hint)

@@ -26,7 +26,7 @@ _PLACEHOLDER = re.compile(r"[0-9a-f]{32}\.")
 """The CA adds a name that begins with an ID to a certificate that would have only addresses."""
 
 
-class Server(NamedTuple):
+class ServiceAddresses(NamedTuple):
     """A service's names and probe targets, and the addresses that its host advertises."""
 
     names: Sequence[str]
@@ -50,18 +50,18 @@ def list_own_addresses(settings: Settings) -> tuple[str, ...]:
     return tuple(filter(_is_reachable, advertised))
 
 
-def read_servers(settings: Settings, directory: Path, label: str = "") -> list[Server]:
+def read_servers(settings: Settings, directory: Path, label: str = "") -> list[ServiceAddresses]:
     """Return this host's services that have a server certificate, or only the one with `label`."""
     servers = []
     for config in list_configs(directory):
         file = directory / config.label / "live" / "cert.pem"
         if label in {"", config.label} and read_leaf_use(file) == "server":
             names = read_leaf_summary(file).names
-            servers.append(Server(names, config.probes, list_own_addresses(settings)))
+            servers.append(ServiceAddresses(names, config.probes, list_own_addresses(settings)))
     return servers
 
 
-def locate(servers: Sequence[Server]) -> Iterator[tuple[str, tuple[str, ...]]]:
+def locate(servers: Sequence[ServiceAddresses]) -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield each DNS name with the IP addresses of its server, best first, or with none."""
     hosts = (host for one in servers for host in (*_list_probed(one), *one.host_addresses))
     answers = resolver.resolve_all(h for h in hosts if _is_reachable(h) and not is_ip_address(h))
@@ -71,7 +71,7 @@ def locate(servers: Sequence[Server]) -> Iterator[tuple[str, tuple[str, ...]]]:
             yield name, addresses
 
 
-def find_notes(servers: Sequence[Server]) -> list[DNSNote]:
+def find_notes(servers: Sequence[ServiceAddresses]) -> list[DNSNote]:
     """Check the names of servers on this host, unless no other machine can reach it."""
     reachable = [server for server in servers if server.host_addresses]
     expected = {name: addresses for name, addresses in locate(reachable) if addresses}
@@ -98,7 +98,9 @@ def _build_note(name: str, address: str, found: frozenset[str]) -> DNSNote:
     return DNSNote(name, address, detail, hint)
 
 
-def _choose_addresses(server: Server, answers: Mapping[str, frozenset[str]]) -> tuple[str, ...]:
+def _choose_addresses(
+    server: ServiceAddresses, answers: Mapping[str, frozenset[str]]
+) -> tuple[str, ...]:
     """Prefer what is probed, because a service may run on a device, or on only one address."""
     probed = _list_probed(server)
     addresses = _to_addresses(probed, answers)
@@ -115,7 +117,7 @@ def _to_addresses(hosts: Sequence[str], answers: Mapping[str, frozenset[str]]) -
     return addresses
 
 
-def _list_probed(server: Server) -> list[str]:
+def _list_probed(server: ServiceAddresses) -> list[str]:
     hosts = []
     for probe in server.probes:
         try:

@@ -11,7 +11,9 @@ from broker.common.text import EncodingError, decode_text
 from broker.wire.sharing import FILE_BYTES_MAX, FeatureChange
 
 
-def build_change(ctx: CLIContext, feature: shared.Feature, values: shared.Values) -> FeatureChange:
+def build_change(
+    ctx: CLIContext, feature: shared.SharedFeature, values: shared.Values
+) -> FeatureChange:
     """Return the change that sets these values, with the content of the files that they name.
 
     An empty value is removed, and a file that is already shared is kept.

@@ -44,7 +44,7 @@ local_option = click.option(
 )
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class SharedSettingsChange(msgspec.Struct, frozen=True):
     """The result of a change.
 
     Attributes:
@@ -62,7 +62,9 @@ class Outcome(msgspec.Struct, frozen=True):
         return "on every key holder" if self.holders else "on this host"
 
 
-def change(ctx: CLIContext, name: str, values: Mapping[str, object], *, local: bool) -> Outcome:
+def change(
+    ctx: CLIContext, name: str, values: Mapping[str, object], *, local: bool
+) -> SharedSettingsChange:
     """Change the settings of a feature that has no files, and wait until this node applies them.
 
     `values` are as for `change_settings`. The first change of a feature also shares this node's
@@ -89,7 +91,7 @@ def change(ctx: CLIContext, name: str, values: Mapping[str, object], *, local: b
 
 
 def raise_unless_set_locally(
-    ctx: CLIContext, feature: shared.Feature, values: Mapping[str, object], refusal: MeshError
+    ctx: CLIContext, feature: shared.SharedFeature, values: Mapping[str, object], refusal: MeshError
 ) -> None:
     """Raise `refusal` unless the command repeats what only certmesh.toml has turned on.
 
@@ -125,8 +127,8 @@ def fetch_view(ctx: CLIContext, *, local: bool = False) -> SharedSettingsView | 
 
 
 def change_locally(
-    ctx: CLIContext, feature: shared.Feature, values: Mapping[str, object]
-) -> Outcome:
+    ctx: CLIContext, feature: shared.SharedFeature, values: Mapping[str, object]
+) -> SharedSettingsChange:
     """Edit certmesh.toml. Turning off a shared feature needs an explicit empty value there."""
     switch, is_shared = feature.keys[0], shared.read_file(ctx.paths.data).get(feature.name, {})
     if switch in is_shared and switch in values and values[switch] is None:
@@ -137,7 +139,7 @@ def change_locally(
         keys = " ".join(key for key, value in values.items() if value is not None)
         undo = ctx.format_command(f"config unset {keys}")
         ctx.screen.print_note(f"only this host was changed; to follow the mesh again: {undo}")
-    return Outcome(result.changed, result.reload is not None)
+    return SharedSettingsChange(result.changed, result.reload is not None)
 
 
 def choose_listen_address(
@@ -157,14 +159,14 @@ def choose_listen_address(
     return join_host_port(host or "::", port or own_port or shared_port or default_port)
 
 
-def read_own_values(ctx: CLIContext, feature: shared.Feature) -> shared.Values:
+def read_own_values(ctx: CLIContext, feature: shared.SharedFeature) -> shared.Values:
     """Return this node's own settings for a feature."""
     own = loading.load_layers(ctx.settings_file).own
     return {key: own[key] for key in feature.keys if key in own}
 
 
 def convert_listener(
-    ctx: CLIContext, feature: shared.Feature, values: Mapping[str, object]
+    ctx: CLIContext, feature: shared.SharedFeature, values: Mapping[str, object]
 ) -> tuple[shared.Values, shared.Values]:
     """Return the values to share, and the listener if this node must keep its own address."""
     patch: shared.Values = dict(values)
@@ -179,7 +181,7 @@ def convert_listener(
 
 def share(
     ctx: CLIContext, changes: Sequence[FeatureChange], own: Mapping[str, object], hint: str = ""
-) -> Outcome:
+) -> SharedSettingsChange:
     """Change the shared settings, then this node's `own`, and wait until this node applies both.
 
     `own` is as for `change_settings`. `hint` is added to the hint of a refusal.
@@ -214,7 +216,9 @@ def share(
         )
     ctx.invalidate_settings()
     _warn_about_overrides(ctx, view, (each.feature for each in changes))
-    return Outcome(bool(stored.changed) or has_file_changed, is_running=True, holders=view.holders)
+    return SharedSettingsChange(
+        bool(stored.changed) or has_file_changed, is_running=True, holders=view.holders
+    )
 
 
 def _edit_own_settings(ctx: CLIContext, values: Mapping[str, object]) -> bool:

@@ -35,7 +35,7 @@ UNPRIVILEGED_ADVICE = (
 )
 
 
-class Move(msgspec.Struct, frozen=True):
+class UnitConversion(msgspec.Struct, frozen=True):
     """A node's move into `unit`.
 
     Attributes:
@@ -57,7 +57,7 @@ class Obstacle(msgspec.Struct, frozen=True):
     hint: str
 
 
-Converter = Callable[[Move], Iterator[UndoableStep | Obstacle]]
+Converter = Callable[[UnitConversion], Iterator[UndoableStep | Obstacle]]
 
 
 def plan(
@@ -75,7 +75,7 @@ def plan(
         return []
     if owner.uid != ROOT and unit.installed is not None:
         return []
-    move = Move(ctx, unit, owner.uid == ROOT, unprivileged_hooks)
+    move = UnitConversion(ctx, unit, owner.uid == ROOT, unprivileged_hooks)
     results = [result for convert in converters for result in convert(move)]
     if obstacles := [result for result in results if isinstance(result, Obstacle)]:
         raise ConflictError(
@@ -87,7 +87,7 @@ def plan(
     return [result for result in results if isinstance(result, UndoableStep)]
 
 
-def convert_hooks(move: Move) -> Iterator[UndoableStep | Obstacle]:
+def convert_hooks(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
     """Give systemctl hooks a polkit rule, and check that the other hooks can still run."""
     for hook in move.ctx.settings.hook:
         command = strip_sudo(hook.command)
@@ -102,7 +102,7 @@ def convert_hooks(move: Move) -> Iterator[UndoableStep | Obstacle]:
 
 
 def _convert_hook_without_grant(
-    move: Move, hook: HookSettings
+    move: UnitConversion, hook: HookSettings
 ) -> Iterator[UndoableStep | Obstacle]:
     ctx, item = move.ctx, f"hook {hook.name}"
     user = hook.user or ctx.settings.node.hook_user
@@ -118,7 +118,7 @@ def _convert_hook_without_grant(
         yield _describe_new_user(item)
 
 
-def _convert_hook_files(move: Move) -> Iterator[UndoableStep | Obstacle]:
+def _convert_hook_files(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
     for stage in STAGES if move.from_root else ():
         for name, file in list_hook_executables(move.ctx.home, stage):
             if move.unprivileged_hooks:
@@ -139,7 +139,9 @@ def strip_sudo(command: tuple[str, ...]) -> tuple[str, ...]:
     return (command[2:] if command[1:2] == ("-n",) else command[1:]) or command
 
 
-def find_program_problem(move: Move, hook: HookSettings) -> hook_problems.HookProblem | None:
+def find_program_problem(
+    move: UnitConversion, hook: HookSettings
+) -> hook_problems.HookProblem | None:
     """Return why the unit could not start a hook's program, or None."""
     ctx, program = move.ctx, shutil.which(hook.command[0], path=TOOL_PATH)
     problem = hook_problems.find_sandbox_problem(ctx, hook) or hook_problems.find_missing_program(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from broker.cli.context import SYSTEM_HOME
 from broker.cli.settings_backup import load_valid_part_of_settings
-from broker.cli.truststore.base import Store
+from broker.cli.truststore.base import TrustStore
 from broker.cli.truststore.system import SystemStore, find_system_trust_store
 from broker.common.deploy.service import list_configs
 from broker.common.errors import MeshError
@@ -62,7 +62,7 @@ def describe_remaining_keys(services: Path) -> str:
     return _format("these still have private keys; delete them once no service uses them", places)
 
 
-def describe_trusted_roots(store: Store) -> str:
+def describe_trusted_roots(store: TrustStore) -> str:
     """Return the commands that undo `trust install` in the system store without certmesh."""
     if not isinstance(store, SystemStore) or not (anchors := store.list_anchors()):
         return ""

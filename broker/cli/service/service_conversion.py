@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
 from broker.cli.service import conversion, polkit
-from broker.cli.service.conversion import Move, Obstacle
+from broker.cli.service.conversion import Obstacle, UnitConversion
 from broker.cli.service.root_helper import RootHelper
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
@@ -19,7 +19,7 @@ from broker.common.runtime.files import write_atomic_keep_group_read
 from broker.common.settings.sections import HookSettings
 
 
-def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
+def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
     """Hand the copies to the root helper, and treat each COMMAND like a hook."""
     ctx, helper = move.ctx, RootHelper(move.unit)
     if not ctx.paths.membership.exists():
@@ -43,7 +43,7 @@ def convert_services(move: Move) -> Iterator[UndoableStep | Obstacle]:
         yield from helper.build_install_steps(ACCOUNT, destinations)
 
 
-def _find_place_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstacle | None:
+def _find_place_obstacle(move: UnitConversion, config: ServiceCertificateConfig) -> Obstacle | None:
     if not config.place or config.helper or Path(config.place).is_relative_to(move.ctx.home):
         return None
     show = move.ctx.format_command(f"cert show {config.label}")
@@ -52,7 +52,7 @@ def _find_place_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstac
 
 
 def _convert_command(
-    move: Move, config: ServiceCertificateConfig
+    move: UnitConversion, config: ServiceCertificateConfig
 ) -> Generator[UndoableStep | Obstacle, None, ServiceCertificateConfig]:
     """Yield the grant that the COMMAND needs, or its obstacle. Return the new configuration."""
     command = conversion.strip_sudo(config.command) if config.command else ()
@@ -67,7 +67,9 @@ def _convert_command(
     return config
 
 
-def _find_command_obstacle(move: Move, config: ServiceCertificateConfig) -> Obstacle | None:
+def _find_command_obstacle(
+    move: UnitConversion, config: ServiceCertificateConfig
+) -> Obstacle | None:
     ctx, item = move.ctx, f"service {config.label}"
     user = config.run_as or ctx.settings.node.hook_user
     edit = ctx.format_command(f"cert edit {config.label}")

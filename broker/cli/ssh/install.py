@@ -29,7 +29,7 @@ from broker.cli.service import polkit
 from broker.cli.service.control import find_installed_systemd_unit
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.ssh import client, config, revoked_keys, search_acl, server
-from broker.cli.ssh.plan import Plan, list_unloaded_files
+from broker.cli.ssh.plan import SSHSetupPlan, list_unloaded_files
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.terminal.prompt import ask_yes_no
 from broker.common.errors import (
@@ -75,7 +75,7 @@ def as_root(ctx: CLIContext, command: str = "enable") -> Iterator[None]:
             ) from None
 
 
-def install(ctx: CLIContext, plan: Plan) -> SSHSetup:
+def install(ctx: CLIContext, plan: SSHSetupPlan) -> SSHSetup:
     """Have the node obtain a certificate, then configure OpenSSH. Return the installed setup.
 
     If a step fails, the previous configuration is restored.
@@ -110,7 +110,7 @@ def install(ctx: CLIContext, plan: Plan) -> SSHSetup:
     return setup
 
 
-def _require_announced_anchors(plan: Plan, view: SSHTrustView) -> None:
+def _require_announced_anchors(plan: SSHSetupPlan, view: SSHTrustView) -> None:
     """Refuse to install other CA keys than the user has confirmed, unless there were none yet."""
     announced = plan.setup.anchors.authorities
     if announced and announced != view.trust.anchors.authorities:
@@ -225,7 +225,7 @@ def _wait_for_certificate(ctx: CLIContext, setup: SSHSetup) -> SSHTrustView:
     return view
 
 
-def _write_configuration(ctx: CLIContext, plan: Plan, view: SSHTrustView) -> SSHSetup:
+def _write_configuration(ctx: CLIContext, plan: SSHSetupPlan, view: SSHTrustView) -> SSHSetup:
     """As root, write and check the files, then reload and probe sshd. Undo it all on failure.
 
     Return the setup, with a record of the files that sshd has loaded.
@@ -279,7 +279,7 @@ def _write_or_delete_config_file(path: Path, text: str | None) -> None:
         fsync_directory(path.parent)
 
 
-def _allow_node_user_to_reload_sshd(ctx: CLIContext, found: server.Inspection) -> None:
+def _allow_node_user_to_reload_sshd(ctx: CLIContext, found: server.RunningSSHServer) -> None:
     """Let a node that is not root reload sshd, or warn if it needs to and cannot."""
     daemon = found.daemon
     if not (user := polkit.get_hook_user_name(ctx.settings)) or not daemon.pid:
@@ -340,7 +340,7 @@ def uninstall(ctx: CLIContext, kept_keys: tuple[str, ...]) -> bool:
 
 def _inspect_sshd_before_removal(
     ctx: CLIContext, setup: SSHSetup | None
-) -> server.Inspection | None:
+) -> server.RunningSSHServer | None:
     """Return the sshd to reload. There is none if a reload could lock someone out."""
     if not openssh.SERVER_DROP_IN.exists() and (setup is None or setup.server is None):
         return None

@@ -19,7 +19,7 @@ from broker.wire.ssh_trust import SSHAuthority
 NEW_KEYS_HINT = "create new host keys: sudo rm /etc/ssh/ssh_host_*_key*; sudo ssh-keygen -A"
 
 
-class Request(msgspec.Struct, frozen=True):
+class SSHSetupRequest(msgspec.Struct, frozen=True):
     """What the user asked for, with the earlier options filled in."""
 
     home: Path
@@ -29,7 +29,7 @@ class Request(msgspec.Struct, frozen=True):
     node_uid: int = 0
 
 
-class Plan(msgspec.Struct, frozen=True):
+class SSHSetupPlan(msgspec.Struct, frozen=True):
     """A change that has passed every check that can be made in advance.
 
     Attributes:
@@ -42,7 +42,7 @@ class Plan(msgspec.Struct, frozen=True):
     """
 
     setup: SSHSetup
-    sshd: server.Inspection | None
+    sshd: server.RunningSSHServer | None
     known_hosts_files: list[str]
     consequences: list[str]
     unloaded: list[Path]
@@ -51,7 +51,7 @@ class Plan(msgspec.Struct, frozen=True):
     search_uid: int = 0
 
 
-def make(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> Plan:
+def make(request: SSHSetupRequest, previous: SSHSetup | None, view: SSHTrustView) -> SSHSetupPlan:
     """As root, inspect OpenSSH and plan the change.
 
     Raises:
@@ -101,12 +101,14 @@ def make(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> Pla
             f"an ACL will let the node's user search {directory}, so that it notices changes there"
         )
     problem = client.find_algorithm_problem(client_options)
-    return Plan(
+    return SSHSetupPlan(
         setup, found, known_hosts_files, consequences, unloaded, warnings, problem, search_uid
     )
 
 
-def _require_same_mesh(request: Request, previous: SSHSetup | None, view: SSHTrustView) -> None:
+def _require_same_mesh(
+    request: SSHSetupRequest, previous: SSHSetup | None, view: SSHTrustView
+) -> None:
     """Refuse to switch meshes in one step, during which sshd would have the wrong list."""
     authorities = view.trust.anchors.authorities
     if previous is not None:
@@ -122,7 +124,9 @@ def _require_same_mesh(request: Request, previous: SSHSetup | None, view: SSHTru
         )
 
 
-def _inspect_sshd(request: Request, previous: SSHSetup | None) -> server.Inspection | None:
+def _inspect_sshd(
+    request: SSHSetupRequest, previous: SSHSetup | None
+) -> server.RunningSSHServer | None:
     if (daemon := server.find_daemon(previous)) is not None:
         return server.inspect(daemon)
     needs_sshd = request.allow or request.host_key not in {"", server.NO_HOST_KEY}
@@ -137,7 +141,7 @@ def _inspect_sshd(request: Request, previous: SSHSetup | None) -> server.Inspect
     return None
 
 
-def _check_server(found: server.Inspection, setup: SSHSetup, view: SSHTrustView) -> None:
+def _check_server(found: server.RunningSSHServer, setup: SSHSetup, view: SSHTrustView) -> None:
     server.require_same_listeners(found)
     if setup.server is not None and (file := setup.server.host_key):
         key = parse_public_key(openssh.read_file(Path(file)).decode(errors="replace"), file)
@@ -151,7 +155,7 @@ def _check_server(found: server.Inspection, setup: SSHSetup, view: SSHTrustView)
         server.require_user_certificate_algorithms(found)
 
 
-def list_unloaded_files(found: server.Inspection, previous: SSHSetup | None) -> list[Path]:
+def list_unloaded_files(found: server.RunningSSHServer, previous: SSHSetup | None) -> list[Path]:
     """Return the configuration files, other than ours, that changed after sshd loaded them."""
     known = previous.server if previous is not None and previous.server else found.describe()
     changed = sshd_usage.list_unloaded_changes(known, found.daemon, found.files)

@@ -34,7 +34,7 @@ CONFLICT_HINTS = {
 }
 
 
-class Inspection(msgspec.Struct, frozen=True):
+class RunningSSHServer(msgspec.Struct, frozen=True):
     """The running sshd before a change.
 
     Attributes:
@@ -61,7 +61,7 @@ def find_daemon(previous: SSHSetup | None) -> sshd.Daemon | None:
     return sshd.find(server.pid_file) if server is not None else sshd.find()
 
 
-def inspect(daemon: sshd.Daemon) -> Inspection:
+def inspect(daemon: sshd.Daemon) -> RunningSSHServer:
     """Read sshd's configuration, and find out where it answers.
 
     Raises:
@@ -79,7 +79,7 @@ def inspect(daemon: sshd.Daemon) -> Inspection:
             hint="restart sshd, and allow connections from this host to itself",
         )
     options, files = config.read_server_options(daemon), sshd_usage.read_config(daemon)
-    return Inspection(daemon, options, files, listeners, tuple(endpoints))
+    return RunningSSHServer(daemon, options, files, listeners, tuple(endpoints))
 
 
 def _iter_listening_sockets(pid: int) -> Iterator[sshd.Endpoint]:
@@ -97,7 +97,7 @@ def _iter_listening_sockets(pid: int) -> Iterator[sshd.Endpoint]:
                 yield sshd.Endpoint(str(ipaddress.ip_address(packed)), int(port, 16))
 
 
-def require_same_listeners(found: Inspection) -> None:
+def require_same_listeners(found: RunningSSHServer) -> None:
     """Raise `ConflictError` if sshd would stop listening somewhere when it reloads."""
     configured = filter(None, map(sshd.parse_endpoint, found.options.get("listenaddress", ())))
     kept = {(address.partition("%")[0], port) for address, port in configured}
@@ -111,7 +111,7 @@ def require_same_listeners(found: Inspection) -> None:
             )
 
 
-def choose_host_key(found: Inspection, host_key: str) -> str:
+def choose_host_key(found: RunningSSHServer, host_key: str) -> str:
     """Return the public key file to certify, or "" for `none`. The default is Ed25519.
 
     Raises:
@@ -131,14 +131,14 @@ def choose_host_key(found: Inspection, host_key: str) -> str:
     return chosen
 
 
-def sign_proofs(found: Inspection, subject: str) -> tuple[SSHHostKeyProof, ...]:
+def sign_proofs(found: RunningSSHServer, subject: str) -> tuple[SSHHostKeyProof, ...]:
     """Prove that this host has its keys, so that they are revoked if the member is."""
     files = found.options.get("hostkey", ())
     proofs = (sign_proof(openssh.read_file(Path(file)), subject) for file in files)
     return tuple(filter(None, proofs))[:HOST_KEYS_MAX]
 
 
-def require_usable_host_key(found: Inspection, file: str, key: str) -> None:
+def require_usable_host_key(found: RunningSSHServer, file: str, key: str) -> None:
     """Raise `ConflictError` unless sshd could serve a certificate for `key`, read from `file`."""
     private = file.removesuffix(".pub")
     with contextlib.suppress(InternalError):  # an agent may have the private key
@@ -156,7 +156,7 @@ def require_usable_host_key(found: Inspection, file: str, key: str) -> None:
         )
 
 
-def require_no_other_host_certificate(found: Inspection) -> None:
+def require_no_other_host_certificate(found: RunningSSHServer) -> None:
     """Refuse to add a second CA's certificate. A client tries only the one that it prefers."""
     for other in set(found.options.get("hostcertificate", ())) - {str(openssh.HOST_CERTIFICATE)}:
         raise ConflictError(
@@ -167,7 +167,7 @@ def require_no_other_host_certificate(found: Inspection) -> None:
         )
 
 
-def require_no_other_user_ca(found: Inspection) -> None:
+def require_no_other_user_ca(found: RunningSSHServer) -> None:
     """Refuse user certificates if sshd has its own settings for them, which ours would hide."""
     for keyword, hint in CONFLICT_HINTS.items():
         for entry in found.files.find(keyword):
@@ -178,7 +178,7 @@ def require_no_other_user_ca(found: Inspection) -> None:
                 )
 
 
-def require_user_certificate_algorithms(found: Inspection) -> None:
+def require_user_certificate_algorithms(found: RunningSSHServer) -> None:
     """Raise `ConflictError` if sshd would reject every certificate of our Ed25519 CA."""
     if "ssh-ed25519" not in _list_algorithms(found, "CASignatureAlgorithms"):
         raise ConflictError(
@@ -196,7 +196,7 @@ def require_user_certificate_algorithms(found: Inspection) -> None:
         )
 
 
-def iter_login_obstacles(found: Inspection, setup: SSHSetup) -> Iterator[str]:
+def iter_login_obstacles(found: RunningSSHServer, setup: SSHSetup) -> Iterator[str]:
     """Yield the settings that keep the allowed users out, unless a Match block lifts them."""
     if "root" in setup.allow and found.options.get("permitrootlogin") in (
         ["no"],
@@ -209,11 +209,11 @@ def iter_login_obstacles(found: Inspection, setup: SSHSetup) -> Iterator[str]:
         yield f"PubkeyAuthentication{where} keeps users with a certificate from logging in"
 
 
-def _list_algorithms(found: Inspection, keyword: str) -> list[str]:
+def _list_algorithms(found: RunningSSHServer, keyword: str) -> list[str]:
     return [name for value in found.options.get(keyword.lower(), ()) for name in value.split(",")]
 
 
-def _format_location(found: Inspection, keyword: str) -> str:
+def _format_location(found: RunningSSHServer, keyword: str) -> str:
     entry = found.files.find_default(keyword)
     return f" in {entry.location}" if entry else ""
 
@@ -251,7 +251,7 @@ def require_directives_in_effect(daemon: sshd.Daemon, setup: SSHSetup) -> None:
             )
 
 
-def reload_and_verify(found: Inspection, certificate: str = "") -> None:
+def reload_and_verify(found: RunningSSHServer, certificate: str = "") -> None:
     """Reload sshd, and check that it answers wherever it did, with `certificate` if there is one.
 
     Raises:

@@ -17,7 +17,7 @@ ROOT_VARIABLE = "CERTMESH_TRUST_ROOT"
 """An alternate root directory for all trust stores, for building images and for tests."""
 
 
-class Finding(msgspec.Struct, frozen=True):
+class RootTrustState(msgspec.Struct, frozen=True):
     """The state of one root certificate in one trust store."""
 
     store: str
@@ -27,10 +27,10 @@ class Finding(msgspec.Struct, frozen=True):
     hint: str = ""
 
 
-class Store(Protocol):
+class TrustStore(Protocol):
     """A trust store that can hold the mesh's root certificates."""
 
-    def get_anchor_install_status(self, anchor: TrustAnchor) -> Finding:
+    def get_anchor_install_status(self, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in this store without changing anything."""
         ...
 
@@ -50,11 +50,11 @@ class Store(Protocol):
 class UnavailableStore(msgspec.Struct, frozen=True):
     """A placeholder for a trust store that cannot be used on this host."""
 
-    finding: Finding
+    finding: RootTrustState
     is_empty: bool = False
     """The store has not been created yet, so it trusts no root."""
 
-    def get_anchor_install_status(self, _anchor: TrustAnchor) -> Finding:
+    def get_anchor_install_status(self, _anchor: TrustAnchor) -> RootTrustState:
         """Return the status that explains why this trust store is unusable."""
         return self.finding
 

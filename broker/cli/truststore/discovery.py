@@ -6,7 +6,7 @@ from pathlib import Path
 
 from broker.cli.context import get_user_home_directory
 from broker.cli.truststore import nss
-from broker.cli.truststore.base import ROOT_VARIABLE, Finding, Store, UnavailableStore
+from broker.cli.truststore.base import ROOT_VARIABLE, RootTrustState, TrustStore, UnavailableStore
 from broker.cli.truststore.system import find_system_trust_store
 from broker.cli.user_files import get_sudo_user
 from broker.common.errors import SettingsError
@@ -14,17 +14,17 @@ from broker.common.errors import SettingsError
 STORE_KINDS = ("system", "nss")
 
 
-def find_trust_stores(names: Collection[str]) -> tuple[Store, ...]:
+def find_trust_stores(names: Collection[str]) -> tuple[TrustStore, ...]:
     """Return the trust stores of the given kinds (`system`, `nss`)."""
     root_setting = os.environ.get(ROOT_VARIABLE, "")
     root = Path(root_setting) if root_setting else None
-    stores: tuple[Store, ...] = (find_system_trust_store(root),) if "system" in names else ()
+    stores: tuple[TrustStore, ...] = (find_system_trust_store(root),) if "system" in names else ()
     if "nss" not in names:
         return stores
     try:
         return stores + nss.find_nss_stores(_find_user_directories(root))
     except SettingsError as error:  # a container UID without a home has no browser profiles
-        return (*stores, UnavailableStore(Finding("nss", "-", "none", error.detail)))
+        return (*stores, UnavailableStore(RootTrustState("nss", "-", "none", error.detail)))
 
 
 def _find_user_directories(root: Path | None) -> nss.UserHomeAndXDGPaths:

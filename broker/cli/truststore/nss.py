@@ -26,7 +26,7 @@ from broker.cli.truststore.anchor import (
     find_certificate,
     parse_installed_anchor,
 )
-from broker.cli.truststore.base import Finding, State, Store, UnavailableStore
+from broker.cli.truststore.base import RootTrustState, State, TrustStore, UnavailableStore
 from broker.cli.user_files import OSUser
 from broker.common.errors import ConflictError, InternalError
 from broker.common.host import distro
@@ -94,7 +94,7 @@ def get_default_xdg_directories(
     return UserHomeAndXDGPaths(home, home / ".config", home / ".local" / "share", root, sudo_user)
 
 
-def find_nss_stores(dirs: UserHomeAndXDGPaths) -> tuple[Store, ...]:
+def find_nss_stores(dirs: UserHomeAndXDGPaths) -> tuple[TrustStore, ...]:
     """Return a user's NSS stores, or a placeholder that explains why none is usable."""
     databases = tuple(dict.fromkeys(_find_nss_databases(dirs)))
     if not databases:
@@ -104,13 +104,15 @@ def find_nss_stores(dirs: UserHomeAndXDGPaths) -> tuple[Store, ...]:
         hint = distro.format_install_hint(TOOL, dirs.root)
         return (
             UnavailableStore(
-                Finding("nss", str(dirs.home), "unavailable", "certutil is not installed", hint)
+                RootTrustState(
+                    "nss", str(dirs.home), "unavailable", "certutil is not installed", hint
+                )
             ),
         )
     return tuple(_open_nss_store(tool, directory, dirs.sudo_user) for directory in databases)
 
 
-def _explain_missing_database(dirs: UserHomeAndXDGPaths) -> Finding:
+def _explain_missing_database(dirs: UserHomeAndXDGPaths) -> RootTrustState:
     """Explain why a user has no NSS database: no browser is installed, or it never ran."""
     candidates = (
         relocate_path_under_root(dirs.root, path) / name
@@ -119,24 +121,26 @@ def _explain_missing_database(dirs: UserHomeAndXDGPaths) -> Finding:
     )
     browser = next((path.name for path in candidates if path.exists()), "")
     if not browser:
-        return Finding("nss", str(dirs.home), "none", "no NSS database was found")
+        return RootTrustState("nss", str(dirs.home), "none", "no NSS database was found")
     if dirs.root is None and dirs.sudo_user is None and os.geteuid() < REGULAR_UID_MIN:
         hint = "from the account that uses the browser, run: sudo certmesh trust install"
-        return Finding(
+        return RootTrustState(
             "nss", str(dirs.home), "none", "no browser profile was found for this user", hint
         )
     detail = f"{browser} is installed but has no certificate database yet"
-    return Finding(
+    return RootTrustState(
         "nss", str(dirs.home), "unavailable", detail, f"start {browser} once, then try again"
     )
 
 
-def _open_nss_store(tool: str, directory: Path, sudo_user: OSUser | None) -> Store:
+def _open_nss_store(tool: str, directory: Path, sudo_user: OSUser | None) -> TrustStore:
     if directory.stat().st_uid != (os.geteuid() if sudo_user is None else sudo_user.uid):
         # Files that root writes to another user's profile would be unreadable to that user.
         detail = "belongs to another user"
         return UnavailableStore(
-            Finding("nss", str(directory), "unavailable", detail, "run this command as that user")
+            RootTrustState(
+                "nss", str(directory), "unavailable", detail, "run this command as that user"
+            )
         )
     return NSSStore(tool, directory, sudo_user)
 
@@ -148,11 +152,11 @@ class NSSStore(msgspec.Struct, frozen=True):
     directory: Path
     sudo_user: OSUser | None = None
 
-    def get_anchor_install_status(self, anchor: TrustAnchor) -> Finding:
+    def get_anchor_install_status(self, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in this database."""
         state = self._get_root_install_state(anchor)
         hint = "certmesh trust install --store nss" if state == "missing" else ""
-        return Finding("nss", str(self.directory), state, _STATE_DETAILS[state], hint)
+        return RootTrustState("nss", str(self.directory), state, _STATE_DETAILS[state], hint)
 
     def list_anchors(self) -> list[TrustAnchor]:
         """Return the roots that certmesh has installed here."""

@@ -25,7 +25,7 @@ from broker.cli.truststore.anchor import (
     compute_pem_fingerprints,
     parse_installed_anchor,
 )
-from broker.cli.truststore.base import Finding, State, Store, UnavailableStore
+from broker.cli.truststore.base import RootTrustState, State, TrustStore, UnavailableStore
 from broker.common.errors import ConflictError, ForbiddenError, StorageError
 from broker.common.host import distro
 from broker.common.runtime.files import write_atomic
@@ -98,7 +98,7 @@ LAYOUTS = (
 )
 
 
-def find_system_trust_store(root: Path | None) -> Store:
+def find_system_trust_store(root: Path | None) -> TrustStore:
     """Return the system store (under `root`, if set), or a placeholder if its tool is missing."""
     layouts = (
         layout for layout in LAYOUTS if relocate_path_under_root(root, layout.marker).is_dir()
@@ -109,7 +109,7 @@ def find_system_trust_store(root: Path | None) -> Store:
     tool = store.layout.command[0]
     hint = distro.format_install_hint("ca-certificates", root)
     return UnavailableStore(
-        Finding("system", tool, "unavailable", f"{tool} is not installed", hint)
+        RootTrustState("system", tool, "unavailable", f"{tool} is not installed", hint)
     )
 
 
@@ -131,13 +131,13 @@ class SystemStore(msgspec.Struct, frozen=True):
         )
         return any((directory / tool).exists() for directory in directories)
 
-    def get_anchor_install_status(self, anchor: TrustAnchor) -> Finding:
+    def get_anchor_install_status(self, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in this store."""
         state, path = self._get_root_install_state(anchor), self.get_root_certificate_path(anchor)
         detail, hint = _STATE_MESSAGES[state]
         if state == "stale" and not path.exists():
             detail, hint = self._explain_bundled_root(anchor)
-        return Finding("system", str(path), state, detail, hint)
+        return RootTrustState("system", str(path), state, detail, hint)
 
     def _explain_bundled_root(self, anchor: TrustAnchor) -> tuple[str, str]:
         """Return why the bundle has the root although our file does not exist, and what to do."""

@@ -18,7 +18,7 @@ DATABASE_HINT = (
 )
 
 
-class Survival(NamedTuple):
+class CASurvivalSummary(NamedTuple):
     """The answer in full sentences, and the command, if any, that improves or explains it.
 
     `relies_on_copy` means that there is no standby, but a current copy of the backup to restore.
@@ -31,15 +31,15 @@ class Survival(NamedTuple):
     relies_on_copy: bool = False
 
 
-def describe(view: StatusView) -> Survival:
+def describe(view: StatusView) -> CASurvivalSummary:
     """Return what would happen if the primary failed now, as far as this host can know."""
     node = view.node
     if node.mesh is None or node.put_out:
         state = "is not in a mesh" if node.mesh is None else "is not accepted by its mesh"
-        return Survival(f"This host {state}, so no CA renews its certificates.", "warn")
+        return CASurvivalSummary(f"This host {state}, so no CA renews its certificates.", "warn")
     primary = node.mesh.primary.host if node.mesh.primary else "the primary"
     if _is_primary_down(view):
-        return Survival(f"The CA on {primary} does not answer this host.", "bad")
+        return CASurvivalSummary(f"The CA on {primary} does not answer this host.", "bad")
     if standbys := standby_text.list_standbys(view.standbys):
         return _describe_succession(view, primary, standbys)
     return _describe_without_standby_states(view, primary)
@@ -52,7 +52,7 @@ def _is_primary_down(view: StatusView) -> bool:
     )
 
 
-def _describe_without_standby_states(view: StatusView, primary: str) -> Survival:
+def _describe_without_standby_states(view: StatusView, primary: str) -> CASurvivalSummary:
     """Answer for a mesh that has no standby, or on a host that knows only their names."""
     node = view.node
     there = "" if primary == node.host else primary
@@ -66,32 +66,34 @@ def _describe_without_standby_states(view: StatusView, primary: str) -> Survival
             would_stop = f"If {primary} failed, the CA would be down until you restore it"
         elif node.role == "member":  # it does not know which other hosts have a backup
             would_stop = f"If {primary} failed, the CA would be down"
-        return Survival(
+        return CASurvivalSummary(
             f"{would_stop}: it has no standby.", "plain", action, relies_on_copy=has_copy
         )
     text = (
         f"The CA has a standby ({abbreviate_list(others or [node.host])}), but this host "
         f"cannot tell whether it would survive a failure of {primary}."
     )
-    return Survival(
+    return CASurvivalSummary(
         text, "plain", Action("certmesh status", there) if there else Action(), is_known=False
     )
 
 
 def _describe_succession(
     view: StatusView, primary: str, standbys: Sequence[StandbyListEntry]
-) -> Survival:
+) -> CASurvivalSummary:
     would_stop = f"The CA would not survive a failure of {primary}"
     if view.takeover is None or (succession := view.takeover.succession) is None:
         states = abbreviate_list(map(_describe_state, standbys))
-        return Survival(f"This node gives no forecast of a takeover; {states}.", "plain")
+        return CASurvivalSummary(f"This node gives no forecast of a takeover; {states}.", "plain")
     first = succession.unreachable or succession.host
     successor = next((standby for standby in standbys if standby.host == first), None)
     if successor is None or succession.unreachable:
         states = abbreviate_list(map(_describe_state, [successor] if successor else standbys))
-        return Survival(f"{would_stop}: {states}.", "warn", Action("certmesh standby list"))
+        return CASurvivalSummary(
+            f"{would_stop}: {states}.", "warn", Action("certmesh standby list")
+        )
     if loss := explain_database_loss(view):
-        return Survival(f"{would_stop}: {loss}.", "warn", Action(advice=DATABASE_HINT))
+        return CASurvivalSummary(f"{would_stop}: {loss}.", "warn", Action(advice=DATABASE_HINT))
     return _describe_takeover(primary, successor, view.takeover)
 
 
@@ -110,7 +112,7 @@ def _describe_state(standby: StandbyListEntry) -> str:
 
 def _describe_takeover(
     primary: str, successor: StandbyListEntry, outlook: TakeoverOutlook
-) -> Survival:
+) -> CASurvivalSummary:
     host = successor.host
     ending = {
         "automatic": f": {host} would take over.",
@@ -138,5 +140,5 @@ def _describe_takeover(
         losses.append(f"The root key is only on {primary} and in its backups.")
     text = " ".join((f"The CA would survive a failure of {primary}{ending}", *losses))
     if losses or outlook.mode == "unwitnessed":
-        return Survival(text, "warn")
-    return Survival(text, "plain" if outlook.mode == "manual" else "good")
+        return CASurvivalSummary(text, "warn")
+    return CASurvivalSummary(text, "plain" if outlook.mode == "manual" else "good")

@@ -23,7 +23,7 @@ EFFECTS = {
 NOT_READ = "user certificates are refused, and revoked keys in authorized_keys still work"
 
 
-class Usage(msgspec.Struct, frozen=True):
+class SSHFileUsage(msgspec.Struct, frozen=True):
     """Whether sshd uses our files. `problem` and `hint` are set if someone should act."""
 
     user_ca: SSHDirectiveState = "unknown"
@@ -61,35 +61,39 @@ def list_unloaded_changes(server: SSHServer, daemon: sshd.Daemon, config: Config
     return [p for p in config.paths if (openssh_config.get_change_time_ns(p) or 0) > loaded_ns]
 
 
-def check(server: SSHServer, daemon: sshd.Daemon | None, confirmed_load_ns: int = 0) -> Usage:
+def check(
+    server: SSHServer, daemon: sshd.Daemon | None, confirmed_load_ns: int = 0
+) -> SSHFileUsage:
     """Check a host that accepts user certificates.
 
     `confirmed_load_ns` is sshd's load time at an earlier check that found no problem. Until sshd
     loads its files again, a harmless change to them then leaves the answer as it was.
     """
     if daemon is None:
-        return Usage(problem="sshd is not running, or this node cannot see it", hint="start sshd")
+        return SSHFileUsage(
+            problem="sshd is not running, or this node cannot see it", hint="start sshd"
+        )
     config, is_checked = read_config(daemon), is_unchanged_since_enable(server, daemon)
     if config.unreadable and not is_checked:
-        return Usage(
+        return SSHFileUsage(
             problem=f"cannot tell whether sshd enforces revocations without {config.unreadable[0]}",
             hint=f"let all users read it, or check it as root: {openssh.ENABLE_HINT}",
         )
-    usage = Usage("yes", "yes") if config.unreadable else _check_directives(config, daemon)
+    usage = SSHFileUsage("yes", "yes") if config.unreadable else _check_directives(config, daemon)
     if not daemon.pid:  # no process shows with which options systemd starts sshd
-        return Usage(problem=usage.problem, hint=usage.hint)
+        return SSHFileUsage(problem=usage.problem, hint=usage.hint)
     loaded_ns = sshd.get_load_time_ns(server.pid_file)
     is_loaded = is_checked or (loaded_ns and not list_unloaded_changes(server, daemon, config))
     if is_loaded or (loaded_ns and loaded_ns == confirmed_load_ns and not usage.problem):
         return usage
-    return Usage(
+    return SSHFileUsage(
         problem=usage.problem
         or "cannot tell whether sshd enforces revocations, because its configuration has changed",
         hint=usage.hint or (daemon.reload_command if loaded_ns else openssh.ENABLE_HINT),
     )
 
 
-def _check_directives(config: Config, daemon: sshd.Daemon) -> Usage:
+def _check_directives(config: Config, daemon: sshd.Daemon) -> SSHFileUsage:
     trusted = config.find("TrustedUserCAKeys")
     in_effect = (config.find_default("TrustedUserCAKeys"), *(d for d in trusted if any(d.blocks)))
     uses_ca = any(entry and str(openssh.USER_CAS) in entry.arguments for entry in in_effect)
@@ -99,15 +103,15 @@ def _check_directives(config: Config, daemon: sshd.Daemon) -> Usage:
         if (default := config.find_default(keyword)) is None:
             result = effect if uses_ca else NOT_READ
             problem = f"sshd does not read {openssh.SERVER_DROP_IN}, so {result}"
-            return Usage(user_ca, user_krl, problem, _advise_drop_in(daemon))
+            return SSHFileUsage(user_ca, user_krl, problem, _advise_drop_in(daemon))
         # A value in a Match block overrides the default, wherever that is.
         for entry in (default, *(entry for entry in config.find(keyword) if any(entry.blocks))):
             if openssh.USER_DIRECTIVES[keyword] not in entry.arguments:
                 problem = f"{entry.location} overrides {keyword}, so {effect}"
-                return Usage(
+                return SSHFileUsage(
                     user_ca, user_krl, problem, f"remove it, then: {daemon.reload_command}"
                 )
-    return Usage(user_ca, "yes")
+    return SSHFileUsage(user_ca, "yes")
 
 
 def _advise_drop_in(daemon: sshd.Daemon) -> str:

@@ -26,7 +26,7 @@ from broker.common.settings.toml_parsing import parse_lenient_toml, read_toml_te
 from broker.common.settings.values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 
 
-class Layers(msgspec.Struct, frozen=True):
+class SettingsLayers(msgspec.Struct, frozen=True):
     """A node's settings, and where those that can be shared come from.
 
     Attributes:
@@ -46,7 +46,7 @@ def load_settings(path: Path, environ: Mapping[str, str] | None = None) -> Setti
     return load_layers(path, environ).settings
 
 
-def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> Layers:
+def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> SettingsLayers:
     """Load the settings file, with environment overrides and the shared settings.
 
     Raises:
@@ -67,7 +67,7 @@ def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> Layers:
     return parse_layers(raw, environ or os.environ, path)
 
 
-def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) -> Layers:
+def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) -> SettingsLayers:
     """Like `load_layers`, given the parsed file. Shared settings never make a node's invalid."""
     settings = unshared = parse_with_environment(raw, environ, str(path))
     merged = apply_environment_overrides(raw, environ)
@@ -83,7 +83,7 @@ def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) ->
             rejected[name] = error.detail
         except ValueError as error:
             rejected[name] = str(error)
-    return Layers(settings, unshared, own, rejected)
+    return SettingsLayers(settings, unshared, own, rejected)
 
 
 def parse_with_environment(

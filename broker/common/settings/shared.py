@@ -28,7 +28,7 @@ Values = dict[str, Any]
 """Values by `section.key`, as TOML represents them."""
 
 
-class Feature(msgspec.Struct, frozen=True):
+class SharedFeature(msgspec.Struct, frozen=True):
     """Settings that are shared together.
 
     Attributes:
@@ -69,33 +69,37 @@ class Feature(msgspec.Struct, frozen=True):
         return bool(get_value(settings, self.keys[0]))
 
 
-def _describe_target(kind: str) -> Feature:
+def _describe_target(kind: str) -> SharedFeature:
     keys = tuple(f"notify.{key}" for key in (kind, *OPTION_KEYS[kind].values()))
-    return Feature(kind, f"{kind} alerts", keys, (Service.NOTIFY,), is_secret=True)
+    return SharedFeature(kind, f"{kind} alerts", keys, (Service.NOTIFY,), is_secret=True)
 
 
 _ACME_KEYS = ("listen.acme", "acme.mode", "acme.url", "acme.resolvers")
 _NOTIFY_KEYS = ("notify.on", "notify.timeout", "notify.allow_http", "notify.ca_file")
 
-FEATURES: Mapping[str, Feature] = {
+FEATURES: Mapping[str, SharedFeature] = {
     feature.name: feature
     for feature in (
-        Feature("acme", "ACME", _ACME_KEYS, (Service.ACME, Service.VALIDATOR), uses_ca_name=True),
-        Feature(
+        SharedFeature(
+            "acme", "ACME", _ACME_KEYS, (Service.ACME, Service.VALIDATOR), uses_ca_name=True
+        ),
+        SharedFeature(
             "dashboard",
             "the dashboard",
             ("listen.dashboard_https",),
             (Service.CONSOLE,),
             uses_ca_name=True,
         ),
-        Feature(
+        SharedFeature(
             "trust-page",
             "the trust page",
             ("listen.http", "ocsp.enabled"),
             (Service.GATEWAY, Service.CONSOLE),
         ),
-        Feature("backup", "scheduled backups", ("backup.every", "backup.keep")),
-        Feature("notify", "the alert options", _NOTIFY_KEYS, (Service.NOTIFY,), is_secret=True),
+        SharedFeature("backup", "scheduled backups", ("backup.every", "backup.keep")),
+        SharedFeature(
+            "notify", "the alert options", _NOTIFY_KEYS, (Service.NOTIFY,), is_secret=True
+        ),
         *map(_describe_target, OPTION_KEYS),
     )
 }
@@ -134,7 +138,7 @@ def build_listen_address(listen: ListenSettings, port: int) -> str:
 
 
 def merge(
-    raw: Mapping[str, Any], listen: ListenSettings, feature: Feature, values: Values
+    raw: Mapping[str, Any], listen: ListenSettings, feature: SharedFeature, values: Values
 ) -> dict[str, Any]:
     """Return parsed TOML with a feature's shared values added where it has none of its own.
 

@@ -37,7 +37,7 @@ def run_cross_signing_csr_command(settings: Settings, paths: Paths) -> int:
         if params.kit:
             with read_local_ledger(settings, paths) as db:
                 shared = read_shared_root_key(db, compute_sha256_fingerprint(vault.root))
-        copies = root_key.Copies(vault, find_sealed_root_key(paths.authority, vault), shared)
+        copies = root_key.RootKeyCopies(vault, find_sealed_root_key(paths.authority, vault), shared)
         key = copies.decrypt(params.passphrase.encode(), params.kit)
         return cross_sign_and_migrate.CrossSignCSRResult(
             external_root.create_cross_sign_csr(vault.root, key), vault.root

@@ -40,7 +40,7 @@ from workers.shared.httpserver.routes import (
     parse_query,
     validate_request,
 )
-from workers.shared.oidc import Provider
+from workers.shared.oidc import OIDCProvider
 
 R = TypeVar("R", bound=Reply)
 PEER = AuthenticatedPeer("0a", "birch", "0b" * 32, UnixSeconds(1_790_000_000), "10.0.0.9")
@@ -118,7 +118,7 @@ class RouteHarness:
 
     def _run_route(self, route: Route, request: HTTPRequest) -> None:
         if route.serve is not None:
-            with mock.patch.object(Provider, "ask", _refuse_provider_call):
+            with mock.patch.object(OIDCProvider, "ask", _refuse_provider_call):
                 run_coroutine_without_event_loop(route.serve(request, StubBrokerClient()))
             return
         assert route.build_request is not None

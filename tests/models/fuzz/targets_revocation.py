@@ -23,10 +23,10 @@ def _make_leaf() -> bytes:
 
 
 @functools.cache
-def _make_checker() -> admission.Checker:
+def _make_checker() -> admission.CertificateChecker:
     issuer, now = factories.get_shared_ca_issuer(), factories.NOW
     crl = sign_crl(issuer, [(1, now)], number=1, now=now, next_update=now + 1)
-    return admission.Checker([issuer.issuing_der], crl)
+    return admission.CertificateChecker([issuer.issuing_der], crl)
 
 
 def _fuzz_check_request(data: bytes) -> None:

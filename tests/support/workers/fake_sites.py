@@ -28,7 +28,9 @@ class FakeSites:
 
     def _fetch_clients(self, *_):
         self.fetches += 1
-        return site_probe.Clients({c: c for c in CLIENTS}, dict.fromkeys(CLIENTS, 1), 7, "host.lan")
+        return site_probe.ProbeCertificates(
+            {c: c for c in CLIENTS}, dict.fromkeys(CLIENTS, 1), 7, "host.lan"
+        )
 
     def _respond(self, address, name, client):
         self.connections.append((name, client))

@@ -61,7 +61,7 @@ def enable() -> list[str]:
     Path("config").write_text(f"Include {openssh.CLIENT_DROP_IN}\n")
     ca = load_ssh_public_key(Path("ca.pub").read_bytes()).public_bytes_raw().hex()
     trust = SSHTrust(SSHAnchors((SSHAuthority("aa", ca, ca),), ("lan",)))
-    request = plan.Request(Path(), "mesh", {}, server.NO_HOST_KEY)
+    request = plan.SSHSetupRequest(Path(), "mesh", {}, server.NO_HOST_KEY)
     planned = plan.make(request, None, SSHTrustView(trust, "aa", 1, 1))
     files = config.render_ssh_config_files(planned.setup, planned.known_hosts_files)
     for path in (openssh.KNOWN_HOSTS, openssh.CLIENT_DROP_IN):

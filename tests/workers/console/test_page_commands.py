@@ -10,9 +10,9 @@ from broker.cli.context import SYSTEM_HOME
 from broker.common.display.hints import Shell
 from broker.wire.problems import Action, HealthProblem, build_problem
 from tests.support.suggested_commands import ROOT, get_command_line_error
-from workers.console.site.commands import Advice, Commands, detect_shell
+from workers.console.site.commands import Advice, CommandFormatter, detect_shell
 
-COMMANDS = Commands(Shell("sudo ", "--home /srv/ca "), "atlas")
+COMMANDS = CommandFormatter(Shell("sudo ", "--home /srv/ca "), "atlas")
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_command_fits_the_installation(
 ) -> None:
     monkeypatch.delenv("container", raising=None)
     monkeypatch.setattr(shutil, "which", lambda _name: sudo)
-    commands = Commands(detect_shell(Path(home), uid), "atlas")
+    commands = CommandFormatter(detect_shell(Path(home), uid), "atlas")
     assert (commands.format("ps", "atlas"), commands.format("ps", "nas")) == (here, there)
 
 

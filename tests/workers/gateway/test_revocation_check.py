@@ -42,16 +42,18 @@ def cluster(home: Path) -> Iterator[Cluster]:
         yield Cluster.create(home / "mesh", clock, standby=False)
 
 
-def load(node: InProcessNode) -> admission.Checker:
+def load(node: InProcessNode) -> admission.CertificateChecker:
     """Load a node's data and report its CRL, as the gateway does."""
     state = node.ask(Service.GATEWAY, GetCheckState(), CheckState)
     trust = rollover_steps.fetch_served_trust_material(node)
     loaded = GetCheckState(state.version, trust.crl_number)
     assert node.ask(Service.GATEWAY, loaded, CheckState) == CheckState(state.version)
-    return admission.Checker(state.issuers, trust.crl, state.serials, state.holders)
+    return admission.CertificateChecker(state.issuers, trust.crl, state.serials, state.holders)
 
 
-def judge(checker: admission.Checker, leaf: bytes, path: str = "/check", later_s: int = 0) -> str:
+def judge(
+    checker: admission.CertificateChecker, leaf: bytes, path: str = "/check", later_s: int = 0
+) -> str:
     """Return the holder's name, or the verdict in parentheses."""
     site = admission.parse_path(path)
     try:
@@ -84,7 +86,7 @@ def test_only_valid_client_certificates_of_the_mesh_pass(cluster: Cluster, home:
     assert judge(checker, member, later_s=31 * DAY_S) == "(expired)"
     assert judge(checker, phone.leaf, later_s=-DAY_S) == "(expired)"
     assert judge(checker, phone.leaf, later_s=900 * DAY_S) == "(no-crl)"
-    assert judge(admission.Checker([phone.issuing], b""), phone.leaf) == "(no-crl)"
+    assert judge(admission.CertificateChecker([phone.issuing], b""), phone.leaf) == "(no-crl)"
     test_certificates = request_crl_test_certificates(cluster)
     assert judge(checker, test_certificates.newest) == "(revoked)"
 

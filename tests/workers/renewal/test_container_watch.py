@@ -9,7 +9,7 @@ from broker.common.deploy.containers import Config, Container, Mount, State
 from broker.server.monitoring.health import deployments
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
-from workers.renewal.deployment.observer import Observer
+from workers.renewal.deployment.observer import DeploymentObserver
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS
 from workers.renewal.outcomes import ProbeResult
 from workers.renewal.services import container_watch
@@ -81,7 +81,7 @@ def describe(report):
 @pytest.mark.parametrize("probes", [(), (TARGET,)], ids=["unprobed", "probed"])
 def test_renamed_project_is_reported_until_the_service_follows_it(host, monkeypatch, probes):
     if probes:
-        monkeypatch.setattr(Observer, "_probe", lambda _, live, **__: host.probe(live))
+        monkeypatch.setattr(DeploymentObserver, "_probe", lambda _, live, **__: host.probe(live))
     assert host.add(probes=probes) == ""
     host.existing.clear()
     host.up("news")

@@ -8,7 +8,13 @@ import msgspec
 import pytest
 
 from workers.renewal.deployment import driver, machine
-from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
+from workers.renewal.deployment.records import (
+    DeploymentHealth,
+    DeploymentProgress,
+    DeploymentRecord,
+    DeploymentRules,
+    Observation,
+)
 from workers.renewal.outcomes import FailedStep, ProbeResult
 
 OLD, NEW, EXPIRY = "0a", "0b", 10 * 86_400
@@ -29,7 +35,7 @@ class Service:
         self.random = rng = random.Random(seed)
         monkeypatch.setattr(driver, "wall_clock_s", lambda: self.now)
         self.wait_s = rng.choice((10, 120))
-        self.rules = Rules(
+        self.rules = DeploymentRules(
             is_strict=False,
             is_watched=True,
             restarts=rng.random() < 0.5,
@@ -39,7 +45,9 @@ class Service:
         self.at_first = rng.choice(("", NEW)) if self.reaction in {"crash", "hang", "stop"} else ""
         self.now = self.started_at = self.rollbacks = 0
         self.live, self.fallback, self.attempts, self.has_passed = OLD, OLD, [], False
-        self.state = State(Health(OLD, "served", in_use=OLD, in_use_until=EXPIRY))
+        self.state = DeploymentRecord(
+            DeploymentHealth(OLD, "served", in_use=OLD, in_use_until=EXPIRY)
+        )
         self.recoveries = []
 
     def reload(self):
@@ -77,7 +85,7 @@ class Service:
     def save(self, state):
         if self.state.health.has_fault and not state.health.has_fault:
             self.recoveries.append(self.has_passed)
-        self.state = msgspec.json.decode(msgspec.json.encode(state), type=State)
+        self.state = msgspec.json.decode(msgspec.json.encode(state), type=DeploymentRecord)
         if self.random.random() < 0.1:
             raise KilledError
 
@@ -85,7 +93,9 @@ class Service:
         previous = "v1" if self.live == OLD else ""
         self.live = NEW
         self.run(
-            machine.begin(self.state, Progress(serial=NEW, not_after=3 * EXPIRY, previous=previous))
+            machine.begin(
+                self.state, DeploymentProgress(serial=NEW, not_after=3 * EXPIRY, previous=previous)
+            )
         )
 
     def run(self, state):

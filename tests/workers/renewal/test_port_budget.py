@@ -7,10 +7,10 @@ from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import SmallCA
 from tests.workers.renewal import deployment_helpers as helpers
 from workers.renewal import probe
-from workers.renewal.port_budget import Share
+from workers.renewal.port_budget import PortBudgetShare
 
 
-def count_daily_connections(costs: dict[Share, int]) -> list[int]:
+def count_daily_connections(costs: dict[PortBudgetShare, int]) -> list[int]:
     counts = dict.fromkeys(costs, 0)
     with install_fake_clock() as clock:
         for _ in range(24 * 90):
@@ -23,18 +23,22 @@ def count_daily_connections(costs: dict[Share, int]) -> list[int]:
 
 
 def test_users_of_a_mail_port_share_four_connections_an_hour():
-    counts = count_daily_connections({Share(f"smtp://127.0.0.{n}:2525"): n for n in (1, 2, 3)})
+    counts = count_daily_connections(
+        {PortBudgetShare(f"smtp://127.0.0.{n}:2525"): n for n in (1, 2, 3)}
+    )
     assert min(counts) >= 30
     assert sum(counts) <= 4 * 24 + 6  # the first turns do not wait
 
 
 def test_ten_services_on_a_web_port_never_wait():
-    shares = {Share("tcp://127.0.0.1:4443"): 2 for _ in range(10)}
+    shares = {PortBudgetShare("tcp://127.0.0.1:4443"): 2 for _ in range(10)}
     assert count_daily_connections(shares) == [2 * 24 * 90] * 10
 
 
 def test_mosquitto_is_quiet_on_any_port():
-    share = Share("tcp://127.0.0.1:1884", ServiceCertificateConfig("mqtt", unit="mosquitto"))
+    share = PortBudgetShare(
+        "tcp://127.0.0.1:1884", ServiceCertificateConfig("mqtt", unit="mosquitto")
+    )
     assert count_daily_connections({share: 1})[0] <= 4 * 24 + 1
 
 

@@ -28,7 +28,7 @@ from tests.workers.renewal.renewal_loop_helpers import (
     write_membership_file,
 )
 from workers.renewal import job
-from workers.renewal.deployment.observer import Observer
+from workers.renewal.deployment.observer import DeploymentObserver
 from workers.renewal.outcomes import EXITED, ProbeResult
 from workers.shared.certificates.store import CertificateStore
 
@@ -220,7 +220,7 @@ def test_futile_retries_pause_until_forced_or_near_expiry(paths, ca, monkeypatch
         return [ProbeResult("port", "ff", live.serial)]
 
     (paths.home / "mended").touch()
-    monkeypatch.setattr(Observer, "_probe", serve_another)
+    monkeypatch.setattr(DeploymentObserver, "_probe", serve_another)
     with WorkQueueBroker(paths, ca) as board:
         for _ in range(5):
             board.items.append(RENEW_OWN_JOB)

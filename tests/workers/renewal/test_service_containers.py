@@ -16,7 +16,7 @@ from broker.common.errors import ConflictError
 from broker.common.settings.sections import HookSettings
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
-from workers.renewal.deployment.observer import Observer
+from workers.renewal.deployment.observer import DeploymentObserver
 from workers.renewal.outcomes import ProbeResult
 
 
@@ -89,7 +89,7 @@ def test_container_that_is_stopped_after_a_failed_command_stays_stopped(harness,
 def test_container_with_its_factory_certificate_is_restarted_once(harness, engine, monkeypatch):
     target = "tcp://127.0.0.1:1"
     factory = ProbeResult(target, served_serial="ff", expected_serial="01")
-    monkeypatch.setattr(Observer, "_probe", lambda *_, **__: [factory])
+    monkeypatch.setattr(DeploymentObserver, "_probe", lambda *_, **__: [factory])
     harness.add(restart=True, probes=(target,), **engine.options)
     harness.renew_due_and_get_error(new_process=True)
     assert (harness.state, engine.calls) == ("stale", ["restart"])

@@ -24,7 +24,7 @@ from tests.support.workers.service_cert_harness import (
     read_events,
 )
 from tests.support.workers.small_ca import SmallCA
-from workers.renewal.deployment.observer import Observer
+from workers.renewal.deployment.observer import DeploymentObserver
 from workers.renewal.services.renewer import NO_CRL
 
 
@@ -339,7 +339,7 @@ def test_service_that_waits_after_a_rejoin_fails_if_it_does_not_load_the_crl(
 
     sites = FakeSites(monkeypatch)
     paths.run.mkdir(parents=True, exist_ok=True)
-    monkeypatch.setattr(Observer, "_probe", lambda *_, **__: [])
+    monkeypatch.setattr(DeploymentObserver, "_probe", lambda *_, **__: [])
     harness.primary, tls = Mock(), str(home / "tls")
     harness.add(unit="app", place=tls, created=tls, probes=("tcp://127.0.0.1:8443",))
     harness.publish_crl(7)

@@ -5,19 +5,19 @@ from collections.abc import Callable
 from broker.common.units import Millis
 from workers.watchdog import broker_liveness
 from workers.watchdog.broker_liveness import BLOCKED_MS, BUSY_MS, BrokerLiveness
-from workers.watchdog.cpu_activity import Activity
+from workers.watchdog.cpu_activity import ProcessActivity
 
 DEAD_AFTER_MS = 15_000
 HEARD_MS, ASKED_MS = 1_500, 6_000
 """An idle watchdog sends its next request several seconds after the last reply."""
-FROZEN = Activity(7, 3)
+FROZEN = ProcessActivity(7, 3)
 
 
 def observe(
     liveness: BrokerLiveness,
     now: int,
     heard: int | None,
-    activity: Activity | None = None,
+    activity: ProcessActivity | None = None,
     pid: int = 50,
 ) -> BrokerLiveness:
     asked = Millis(now if now >= ASKED_MS else 1_000)
@@ -25,7 +25,7 @@ def observe(
 
 
 def find_time_of_kill(
-    activity: Callable[[int], Activity | None],
+    activity: Callable[[int], ProcessActivity | None],
     heard: int | None = HEARD_MS,
     *,
     pid: int = 50,
@@ -47,20 +47,25 @@ def test_broker_that_stops_replying_is_hung_after_the_timeout() -> None:
 
 
 def test_broker_that_only_wakes_up_without_replying_gets_no_more_time() -> None:
-    assert find_time_of_kill(lambda now: Activity(7, now)) == ASKED_MS + DEAD_AFTER_MS
+    assert find_time_of_kill(lambda now: ProcessActivity(7, now)) == ASKED_MS + DEAD_AFTER_MS
 
 
 def test_computing_broker_gets_more_time_but_an_endless_loop_is_ended() -> None:
-    assert find_time_of_kill(lambda now: Activity(now, 3)) == ASKED_MS + BUSY_MS
-    assert find_time_of_kill(lambda now: Activity(min(now, 40_000), 3)) == 40_000 + DEAD_AFTER_MS
+    assert find_time_of_kill(lambda now: ProcessActivity(now, 3)) == ASKED_MS + BUSY_MS
+    assert (
+        find_time_of_kill(lambda now: ProcessActivity(min(now, 40_000), 3))
+        == 40_000 + DEAD_AFTER_MS
+    )
 
 
 def test_broker_that_waits_for_the_disk_gets_the_most_time() -> None:
-    assert find_time_of_kill(lambda _: Activity(7, 3, is_blocked=True)) == ASKED_MS + BLOCKED_MS
+    assert (
+        find_time_of_kill(lambda _: ProcessActivity(7, 3, is_blocked=True)) == ASKED_MS + BLOCKED_MS
+    )
 
 
 def test_broker_gets_time_to_reply_after_a_long_wait_for_the_disk() -> None:
-    killed_ms = find_time_of_kill(lambda now: Activity(7, 3, is_blocked=now <= 300_000))
+    killed_ms = find_time_of_kill(lambda now: ProcessActivity(7, 3, is_blocked=now <= 300_000))
     assert killed_ms == 300_000 + DEAD_AFTER_MS
 
 
@@ -72,7 +77,7 @@ def test_broker_whose_restart_would_lock_the_ca_gets_more_time() -> None:
 def test_starting_broker_gets_the_longer_startup_timeout() -> None:
     """Killing a broker that is checking a large ledger would restart the check forever."""
     assert find_time_of_kill(lambda _: None, heard=None) == 1_000 + BUSY_MS
-    assert find_time_of_kill(lambda now: Activity(7, now), heard=None) == 1_000 + BUSY_MS
+    assert find_time_of_kill(lambda now: ProcessActivity(7, now), heard=None) == 1_000 + BUSY_MS
 
 
 def test_starting_broker_without_cpu_activity_is_judged_hung_before_startup_timeout() -> None:

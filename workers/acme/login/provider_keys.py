@@ -8,7 +8,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import OutboundSettings
 from workers.acme.login import id_token
 from workers.shared.certificates.crl_lookup import CRL_FILE, get_crl_file_inode_and_mtime
-from workers.shared.oidc import Provider
+from workers.shared.oidc import OIDCProvider
 
 MAX_AGE_MS = 600_000
 """A key that the provider has withdrawn is accepted for at most this long."""
@@ -67,7 +67,9 @@ class ProviderKeys:
     async def _fetch(self) -> None:
         crl_version = self._read_crl_version()
         try:
-            jwks = await Provider(self._paths, self._outbound, self.issuer).ask(Provider.fetch_keys)
+            jwks = await OIDCProvider(self._paths, self._outbound, self.issuer).ask(
+                OIDCProvider.fetch_keys
+            )
         except PeerUnreachableError as error:
             self._failure, self._retry_at_ms = error, boottime_ms() + RETRY_INTERVAL_MS
         else:

@@ -40,7 +40,7 @@ def detect_shell(home: Path, uid: int) -> hints.Shell:
     )
 
 
-class Commands:
+class CommandFormatter:
     """Formats commands for the dashboard of `host`. Other hosts are taken to use `sudo` alike."""
 
     def __init__(self, shell: hints.Shell, host: str = "") -> None:

@@ -18,7 +18,7 @@ PAGES_MAX = 10
 """Pages of hosts that one request reads. Later hosts are reached through the next-page link."""
 
 
-class Services(NamedTuple):
+class ServiceList(NamedTuple):
     """Services, with those that need attention first."""
 
     entries: list[Deployment]
@@ -30,7 +30,7 @@ class Services(NamedTuple):
 
 async def fetch_services(
     broker: BrokerRequester, status: StatusView, first: ListDeployments, pages: int = PAGES_MAX
-) -> Services:
+) -> ServiceList:
     """Read up to `pages` pages. The start of the list also gets later hosts' failing services."""
     found = [] if first.host or first.after else [e for e in status.deployments if e.problem]
     after = first.after
@@ -39,7 +39,7 @@ async def fetch_services(
         found += view.deployments
         if not (after := view.next_after):
             break
-    return Services(list_rows(found), after)
+    return ServiceList(list_rows(found), after)
 
 
 async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:

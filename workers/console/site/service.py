@@ -32,7 +32,7 @@ from workers.console.site import (
 from workers.console.site.alerts import ALERTS
 from workers.console.site.approvals import APPROVALS
 from workers.console.site.audit import AuditPageHandler
-from workers.console.site.commands import Commands, detect_shell
+from workers.console.site.commands import CommandFormatter, detect_shell
 from workers.console.site.deployments import DEPLOYMENTS
 from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
 from workers.console.site.forms import build_form_routes, decode_form
@@ -162,7 +162,7 @@ class DashboardSite:
             "error": http_error.error,
             "primary": primary,
             # The caller may be anonymous, and is not told the node's home.
-            "commands": Commands(self._shell._replace(options="")),
+            "commands": CommandFormatter(self._shell._replace(options="")),
             "request_id": request_id,
             "accepts_certificates": bool(self.sessions.server_names),
         }
@@ -219,7 +219,7 @@ class DashboardSite:
             "page": spec,
             "tabs": navigation.list_tabs(p for p in allowed if knows_mesh or not p.roster),
             "section": navigation.get_section(spec),
-            "commands": Commands(self._shell, status.node.host),
+            "commands": CommandFormatter(self._shell, status.node.host),
             "survival": survival.describe(status),
             "knows_mesh": knows_mesh,
             "may_admin": has_scope(scopes, "admin"),

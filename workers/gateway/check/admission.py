@@ -50,7 +50,7 @@ class Holder(NamedTuple):
     """A verified certificate. Its validity ends with that of its issuer at the latest."""
 
     name: str
-    identity: revoked.Identity
+    identity: revoked.CertificateIdentity
     not_before: float
     not_after: float
 
@@ -86,7 +86,7 @@ def decode_header(proxy: str, values: Sequence[str]) -> bytes:
         raise RefusedError("invalid") from None
 
 
-class Checker:
+class CertificateChecker:
     """Judges certificates against one version of the intermediates and the revocations.
 
     In a rollover, the CRLs of both CAs list the same serials, so one CRL is enough.

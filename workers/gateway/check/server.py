@@ -46,7 +46,7 @@ class RevocationCheck:
     ) -> None:
         self._broker = broker
         self._trust = CACertificateAndCRLCache()
-        self._checker = admission.Checker((), b"")
+        self._checker = admission.CertificateChecker((), b"")
         self._loaded = GetCheckState()
         self._has_loaded = asyncio.Event()
         self._refresher: asyncio.Task[None] | None = None
@@ -84,13 +84,13 @@ class RevocationCheck:
                     await self._refresh()
                 await asyncio.sleep(REFRESH_S)
         finally:
-            self._checker = admission.Checker((), b"")  # fail closed
+            self._checker = admission.CertificateChecker((), b"")  # fail closed
 
     async def _refresh(self) -> None:
         state = await self._broker.ask(self._loaded, CheckState)
         if state.version != self._loaded.version:
             trust = await self._trust.read(self._broker)
-            self._checker = admission.Checker(
+            self._checker = admission.CertificateChecker(
                 state.issuers, trust.crl, state.serials, state.holders
             )
             self._loaded = GetCheckState(state.version, trust.crl_number if trust.crl else 0)

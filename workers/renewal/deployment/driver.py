@@ -1,4 +1,4 @@
-"""Does what the state machine asks for. A `Target` supplies what differs between certificates."""
+"""Does what the state machine asks for. A target supplies what differs between certificates."""
 
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -6,10 +6,10 @@ from typing import Protocol
 from broker.common.clock import wall_clock_s
 from broker.wire.console_api import HookRun
 from workers.renewal.deployment import machine
-from workers.renewal.deployment.records import Observation, Rules, State
+from workers.renewal.deployment.records import DeploymentRecord, DeploymentRules, Observation
 
 
-class Target(Protocol):
+class DeploymentTarget(Protocol):
     """The programs that use one newly installed certificate."""
 
     @property
@@ -35,12 +35,12 @@ class Target(Protocol):
 
 
 def run(
-    target: Target,
-    state: State,
-    rules: Rules,
-    save: Callable[[State], None],
+    target: DeploymentTarget,
+    state: DeploymentRecord,
+    rules: DeploymentRules,
+    save: Callable[[DeploymentRecord], None],
     seen: Observation | None = None,
-) -> State:
+) -> DeploymentRecord:
     """Advance a deployment by one observation, which is made here unless `seen` is given.
 
     Each phase is saved before its work begins, so that another process can continue it.

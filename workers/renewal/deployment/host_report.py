@@ -3,7 +3,7 @@
 from broker.common.clock import wall_clock_s
 from broker.common.units import UnixSeconds
 from broker.wire.renewal import ReportOwnCertificate
-from workers.renewal.deployment.records import Health
+from workers.renewal.deployment.records import DeploymentHealth
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
 
@@ -11,7 +11,7 @@ ROOTS_MAX = 4
 """Maximum number of roots in a report. A node trusts at most two."""
 
 
-def build(store: CertificateStore, health: Health | None) -> ReportOwnCertificate:
+def build(store: CertificateStore, health: DeploymentHealth | None) -> ReportOwnCertificate:
     """Build the report of this node's deployed certificate and its deployment state.
 
     A new certificate is reported only once its deployment has finished. While any worker is
@@ -43,8 +43,8 @@ def build(store: CertificateStore, health: Health | None) -> ReportOwnCertificat
 
 
 def _load_last_deployed(
-    store: CertificateStore, health: Health | None
-) -> tuple[LiveCertificate | None, Health | None]:
+    store: CertificateStore, health: DeploymentHealth | None
+) -> tuple[LiveCertificate | None, DeploymentHealth | None]:
     live = store.load_live_certificate()
     if live is None or health is None or health.serial == live.serial:
         return live, health

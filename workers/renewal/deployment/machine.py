@@ -7,7 +7,7 @@
 The phase tells the caller what to do next. In `waiting`, the ports have until the deadline to serve
 the certificate. In `watching` they do, but a crash before the deadline still counts.
 
-1. Only an observation changes `Health`, and a fault lasts until the ports pass a probe.
+1. Only an observation changes `DeploymentHealth`, and a fault lasts until the ports pass a probe.
 2. An attempt that breaks a served port is rolled back, unless someone has stopped the service.
 3. Retries back off, and one certificate disturbs a service in vain only a bounded number of times.
 """
@@ -16,7 +16,13 @@ from msgspec.structs import replace
 
 from broker.common.units import DAY_S, compute_backoff_ms
 from workers.renewal import outcomes
-from workers.renewal.deployment.records import Health, Observation, Progress, Rules, State
+from workers.renewal.deployment.records import (
+    DeploymentHealth,
+    DeploymentProgress,
+    DeploymentRecord,
+    DeploymentRules,
+    Observation,
+)
 
 STRIKES_MAX = 3
 LAST_CHANCES_S = (DAY_S, 60, 0)
@@ -26,7 +32,7 @@ STABLE_S = 3600
 CRASHING = "the service has crashed or keeps crashing"
 
 
-def begin(state: State, attempt: Progress) -> State:
+def begin(state: DeploymentRecord, attempt: DeploymentProgress) -> DeploymentRecord:
     """Start an attempt. If it replaces one that is under way, it inherits the way back."""
     health, earlier = state.health, state.progress
     is_same = attempt.serial == earlier.serial
@@ -47,17 +53,19 @@ def begin(state: State, attempt: Progress) -> State:
         attempts=earlier.attempts + 1 if is_same else 1,
         strikes=earlier.strikes if is_same else 0,
     )
-    return State(health, progress)
+    return DeploymentRecord(health, progress)
 
 
-def note_reload(state: State, now: int, *, is_skipped: bool) -> State:
+def note_reload(state: DeploymentRecord, now: int, *, is_skipped: bool) -> DeploymentRecord:
     """Start the wait. A reload that was skipped cannot have broken anything."""
     was_served = state.progress.was_served and not is_skipped
     progress = replace(state.progress, phase="waiting", reloaded_at=now, was_served=was_served)
-    return State(state.health, progress)
+    return DeploymentRecord(state.health, progress)
 
 
-def observe(state: State, seen: Observation, rules: Rules, now: int) -> State:
+def observe(
+    state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
+) -> DeploymentRecord:
     """Return the state that follows from an observation."""
     state = _note_working_ports(state, seen)
     progress = state.progress
@@ -69,17 +77,19 @@ def observe(state: State, seen: Observation, rules: Rules, now: int) -> State:
         return _watch(state, seen, rules, now)
     if seen.has_passed:
         progress = replace(progress, phase="watching" if rules.is_watched else "done")
-        return State(_judge(state, seen, rules, now), progress)
+        return DeploymentRecord(_judge(state, seen, rules, now), progress)
     if seen.probes is None:
         return state
     if seen.is_last or seen.unit == "stopped" or is_past_deadline(progress, rules, now):
         return _fail(state, seen, rules, now)
     if state.health.has_fault:
         return state
-    return State(_build_unconfirmed(state), progress)
+    return DeploymentRecord(_build_unconfirmed(state), progress)
 
 
-def note_rollback(state: State, restored: str, errors: str, rules: Rules, now: int) -> State:
+def note_rollback(
+    state: DeploymentRecord, restored: str, errors: str, rules: DeploymentRules, now: int
+) -> DeploymentRecord:
     """End an attempt. `restored` is the serial that is live again, or "" if that has failed."""
     health, before = state.progress.cause, state.progress.before
     if restored:
@@ -92,55 +102,59 @@ def note_rollback(state: State, restored: str, errors: str, rules: Rules, now: i
             detail=_join(health.detail, f"rolled back to serial {restored[:16]}"),
         )
     health = replace(health, detail=_join(health.detail, errors), is_final=True)
-    progress = replace(state.progress, phase="done", cause=Health())
+    progress = replace(state.progress, phase="done", cause=DeploymentHealth())
     return _schedule_retry(health, progress, rules, now)
 
 
-def note_post_hook_errors(state: State, errors: str) -> State:
+def note_post_hook_errors(state: DeploymentRecord, errors: str) -> DeploymentRecord:
     health = replace(state.health, detail=_join(state.health.detail, errors), is_final=True)
-    return State(health, state.progress)
+    return DeploymentRecord(health, state.progress)
 
 
-def reset_retries(state: State) -> State:
-    return State(state.health, replace(state.progress, attempts=0, strikes=0))
+def reset_retries(state: DeploymentRecord) -> DeploymentRecord:
+    return DeploymentRecord(state.health, replace(state.progress, attempts=0, strikes=0))
 
 
-def may_retry(progress: Progress, now: int) -> bool:
+def may_retry(progress: DeploymentProgress, now: int) -> bool:
     """Return whether to deploy again unasked. Attempts that disturbed nothing may come early."""
     if progress.is_pending:
         return False
     return not progress.strikes or (progress.retry_at is not None and now >= progress.retry_at)
 
 
-def has_given_up(state: State) -> bool:
+def has_given_up(state: DeploymentRecord) -> bool:
     return state.health.needs_retry and state.progress.strikes >= STRIKES_MAX
 
 
-def is_paused(state: State, serial: str, now: int) -> bool:
+def is_paused(state: DeploymentRecord, serial: str, now: int) -> bool:
     """Return whether a caller with its own backoff has to skip the retry of a certificate."""
     progress = state.progress
     return progress.serial == serial and has_given_up(state) and not may_retry(progress, now)
 
 
-def is_past_deadline(progress: Progress, rules: Rules, now: int) -> bool:
+def is_past_deadline(progress: DeploymentProgress, rules: DeploymentRules, now: int) -> bool:
     """Return whether the wait is over. Setting the clock back does not make it endless."""
     return abs(now - progress.reloaded_at) * 1000 >= rules.wait_ms
 
 
-def _note_working_ports(state: State, seen: Observation) -> State:
+def _note_working_ports(state: DeploymentRecord, seen: Observation) -> DeploymentRecord:
     if seen.probes is None:
         return state
     failing = {probe.target for probe in seen.probes if not (probe.served or probe.is_partial)}
     progress = replace(state.progress, new_ports=state.progress.new_ports & failing)
-    return State(state.health, progress)
+    return DeploymentRecord(state.health, progress)
 
 
-def _omit_unopened_ports(progress: Progress, seen: Observation) -> list[outcomes.ProbeResult]:
+def _omit_unopened_ports(
+    progress: DeploymentProgress, seen: Observation
+) -> list[outcomes.ProbeResult]:
     """A new port that is still silent says nothing about what the service has loaded."""
     return [p for p in seen.probes or () if p.served_serial or p.target not in progress.new_ports]
 
 
-def _watch(state: State, seen: Observation, rules: Rules, now: int) -> State:
+def _watch(
+    state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
+) -> DeploymentRecord:
     progress = state.progress
     is_over = seen.probes is not None and is_past_deadline(progress, rules, now)
     if is_over and seen.is_silent and seen.unit == "running":
@@ -148,21 +162,25 @@ def _watch(state: State, seen: Observation, rules: Rules, now: int) -> State:
         is_hung = abs(now - progress.reloaded_at) * 1000 >= 2 * rules.wait_ms
         return _fail(state, seen, rules, now) if is_hung else _check(state, seen, rules, now)
     if is_over or seen.unit == "stopped":
-        state = State(state.health, replace(progress, phase="done"))
+        state = DeploymentRecord(state.health, replace(progress, phase="done"))
     return _check(state, seen, rules, now)
 
 
-def _fail(state: State, seen: Observation, rules: Rules, now: int) -> State:
+def _fail(
+    state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
+) -> DeploymentRecord:
     health, progress = _judge(state, seen, rules, now), state.progress
     must_roll_back = _must_roll_back(progress, seen, rules)
     if must_roll_back or health.needs_retry:
         progress = replace(progress, strikes=progress.strikes + _count_strikes(health, seen, rules))
     if must_roll_back:
-        return State(state.health, replace(progress, phase="rolling_back", cause=health))
+        return DeploymentRecord(state.health, replace(progress, phase="rolling_back", cause=health))
     return _schedule_retry(health, replace(progress, phase="done"), rules, now)
 
 
-def _must_roll_back(progress: Progress, seen: Observation, rules: Rules) -> bool:
+def _must_roll_back(
+    progress: DeploymentProgress, seen: Observation, rules: DeploymentRules
+) -> bool:
     if not seen.fallback:
         return False
     if seen.failures:
@@ -177,7 +195,7 @@ def _must_roll_back(progress: Progress, seen: Observation, rules: Rules) -> bool
     return rules.is_strict or is_broken or any(p.served_serial == seen.fallback for p in faults)
 
 
-def _count_strikes(health: Health, seen: Observation, rules: Rules) -> int:
+def _count_strikes(health: DeploymentHealth, seen: Observation, rules: DeploymentRules) -> int:
     """Return all strikes for a futile restart, and one for what may have been a restart."""
     if health.step == "copy":
         return 0
@@ -186,7 +204,9 @@ def _count_strikes(health: Health, seen: Observation, rules: Rules) -> int:
     return STRIKES_MAX if rules.restarts else 1
 
 
-def _schedule_retry(health: Health, progress: Progress, rules: Rules, now: int) -> State:
+def _schedule_retry(
+    health: DeploymentHealth, progress: DeploymentProgress, rules: DeploymentRules, now: int
+) -> DeploymentRecord:
     expiry = health.in_use_until or 0
     retry_at = None
     if health.needs_retry and progress.strikes < STRIKES_MAX:
@@ -197,15 +217,17 @@ def _schedule_retry(health: Health, progress: Progress, rules: Rules, now: int) 
         retry_at = now + max(1, delay_ms // 1000)
     elif health.needs_retry and health.in_use != progress.serial:
         retry_at = next((expiry - lead for lead in LAST_CHANCES_S if expiry - lead > now), None)
-    return State(health, replace(progress, retry_at=retry_at))
+    return DeploymentRecord(health, replace(progress, retry_at=retry_at))
 
 
-def _check(state: State, seen: Observation, rules: Rules, now: int) -> State:
+def _check(
+    state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
+) -> DeploymentRecord:
     """Apply a routine probe of a certificate whose deployment has a result."""
     before = state.health
     if state.is_rolled_back and (probes := _omit_unopened_ports(state.progress, seen)):
         restored = "served" if all(p.served or p.is_partial for p in probes) else "unserved"
-        return State(replace(before, restored=restored), state.progress)
+        return DeploymentRecord(replace(before, restored=restored), state.progress)
     if seen.probes is None or (before.is_final and (before.has_fault or seen.has_passed)):
         return state
     health = _judge(state, seen, rules, now)
@@ -219,19 +241,21 @@ def _check(state: State, seen: Observation, rules: Rules, now: int) -> State:
     if replace(health, at=before.at) == before:
         return state
     if health.needs_retry == before.needs_retry:
-        return State(health, state.progress)
+        return DeploymentRecord(health, state.progress)
     if before.is_working and now - before.at >= STABLE_S:
         state = reset_retries(state)
     return _schedule_retry(health, state.progress, rules, now)
 
 
-def _silence_is_no_news(fault: Health, seen: Observation, rules: Rules) -> bool:
+def _silence_is_no_news(fault: DeploymentHealth, seen: Observation, rules: DeploymentRules) -> bool:
     if fault.state == "failed":
         return seen.unit != "stopped"  # a service in a crash loop runs now and then
     return rules.is_device or (rules.is_strict and not fault.is_partial)
 
 
-def _judge(state: State, seen: Observation, rules: Rules, now: int) -> Health:
+def _judge(
+    state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
+) -> DeploymentHealth:
     before, progress, probes = state.health, state.progress, seen.probes or ()
     outcome = outcomes.decide_deployment_outcome(seen.failures, probes, may_roll_back=False)
     health = replace(
@@ -254,11 +278,13 @@ def _judge(state: State, seen: Observation, rules: Rules, now: int) -> Health:
     return replace(health, at=before.at if health.state == before.state else now)
 
 
-def _build_unconfirmed(state: State) -> Health:
+def _build_unconfirmed(state: DeploymentRecord) -> DeploymentHealth:
     """Return the health of a certificate that is neither known to be served nor at fault."""
     before = state.health
     serial = state.progress.serial
-    return Health(serial, "installed", "", before.at, "", before.in_use, before.in_use_until)
+    return DeploymentHealth(
+        serial, "installed", "", before.at, "", before.in_use, before.in_use_until
+    )
 
 
 def _join(*parts: str) -> str:

@@ -9,7 +9,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy.messages import Activity
 from workers.renewal.client_paths import ClientPaths
 from workers.renewal.deployment import machine, probe_policy
-from workers.renewal.deployment.records import Observation, Rules, State
+from workers.renewal.deployment.records import DeploymentRecord, DeploymentRules, Observation
 from workers.renewal.hookset import HookSet
 from workers.renewal.outcomes import ProbeResult
 from workers.renewal.probe import WAIT_MS, TLSPortProber
@@ -28,12 +28,12 @@ class _Check(NamedTuple):
     ended_ms: int
 
 
-class Observer(msgspec.Struct):
+class DeploymentObserver(msgspec.Struct):
     """Probes the `paths` of one certificate."""
 
     hooks: HookSet
     prober: TLSPortProber
-    rules: Rules
+    rules: DeploymentRules
     paths: Sequence[ClientPaths]
     was_check_slow: bool = False
     _check_ahead: _Check | None = None
@@ -55,13 +55,15 @@ class Observer(msgspec.Struct):
         is_last = not self.rules.is_slow or self.hooks.is_reload_skipped
         return Observation((), probes, self._inspect_if_silent(probes), is_last)
 
-    def is_due(self, state: State) -> bool:
+    def is_due(self, state: DeploymentRecord) -> bool:
         if self._get_interval_ms(state) is None:
             self._grace_ms = None
             return False
         return self._is_probe_due(state) or self._is_inspection_due(state)
 
-    def plan_probes_ahead(self, live: LiveCertificate, state: State) -> Callable[[], None] | None:
+    def plan_probes_ahead(
+        self, live: LiveCertificate, state: DeploymentRecord
+    ) -> Callable[[], None] | None:
         """Return the probes of the next `observe`, for `probe.run_together`."""
         grace_ms = self._grace_ms or self.prober.start_deadline_ms()
 
@@ -70,7 +72,9 @@ class Observer(msgspec.Struct):
 
         return run if self._is_probe_due(state) else None
 
-    def observe(self, live: LiveCertificate, state: State, *, wait: bool) -> Observation | None:
+    def observe(
+        self, live: LiveCertificate, state: DeploymentRecord, *, wait: bool
+    ) -> Observation | None:
         """Make the observation that is due. Return None if there is nothing to judge yet.
 
         A port that has just gone silent may only be restarting. A later call decides, so that the
@@ -97,7 +101,7 @@ class Observer(msgspec.Struct):
         return self._build_observation(state, probes, unit)
 
     def _check_if_due(
-        self, live: LiveCertificate, state: State, unit: Activity | None
+        self, live: LiveCertificate, state: DeploymentRecord, unit: Activity | None
     ) -> _Check | None:
         """Use the check that was made ahead, or make one. A unit that is down forces a new one."""
         grace_ms = self._grace_ms or self.prober.start_deadline_ms()
@@ -109,7 +113,7 @@ class Observer(msgspec.Struct):
         return check
 
     def _build_observation(
-        self, state: State, probes: Sequence[ProbeResult], unit: Activity | None
+        self, state: DeploymentRecord, probes: Sequence[ProbeResult], unit: Activity | None
     ) -> Observation:
         """Add the unit's activity where it matters. `unit` is None if it was not inspected yet."""
         if all(probe.served for probe in probes):
@@ -121,17 +125,17 @@ class Observer(msgspec.Struct):
             return Observation(probes=probes)
         return Observation(probes=probes, unit=unit or self._inspect_if_silent(probes))
 
-    def _may_be_restarting(self, state: State, probes: Sequence[ProbeResult]) -> bool:
+    def _may_be_restarting(self, state: DeploymentRecord, probes: Sequence[ProbeResult]) -> bool:
         if all(probe.served_serial for probe in probes):
             return False
         return state.health.is_working and not (state.progress.is_pending or self.rules.is_device)
 
-    def _get_interval_ms(self, state: State) -> int | None:
+    def _get_interval_ms(self, state: DeploymentRecord) -> int | None:
         if not self.paths and not state.progress.is_pending:
             return None
         return probe_policy.get_check_interval_ms(state, self.rules, wall_clock_s(), boottime_ms())
 
-    def _is_probe_due(self, state: State) -> bool:
+    def _is_probe_due(self, state: DeploymentRecord) -> bool:
         if self._checked_ms is None or self._check_ahead is not None:
             return True
         if self.awaits_restart or self._is_at_deadline(state):
@@ -141,7 +145,7 @@ class Observer(msgspec.Struct):
             interval_ms = max(interval_ms, probe_policy.CHECK_INTERVAL_MS)
         return boottime_ms() >= probe_policy.get_next_check_ms(self._checked_ms, interval_ms)
 
-    def _is_inspection_due(self, state: State) -> bool:
+    def _is_inspection_due(self, state: DeploymentRecord) -> bool:
         if not self.rules.is_watched:
             return False
         if state.progress.phase == "done":
@@ -154,7 +158,7 @@ class Observer(msgspec.Struct):
             return False
         return any(paths.would_miss_a_stop for paths in self.paths)
 
-    def _is_at_deadline(self, state: State) -> bool:
+    def _is_at_deadline(self, state: DeploymentRecord) -> bool:
         is_open = state.progress.phase != "done"
         return is_open and machine.is_past_deadline(state.progress, self.rules, wall_clock_s())
 

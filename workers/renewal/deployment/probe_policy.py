@@ -1,6 +1,6 @@
 """Decide when a deployed certificate is checked. Each port's budget may defer a probe. No I/O."""
 
-from workers.renewal.deployment.records import Rules, State
+from workers.renewal.deployment.records import DeploymentRecord, DeploymentRules
 
 CHECK_INTERVAL_MS = 40_000
 """Leaves time for a failure to reach the primary's alerts within a minute."""
@@ -11,7 +11,9 @@ BOOT_MS = 60_000
 """For this long after a boot, services may not have started yet."""
 
 
-def get_check_interval_ms(state: State, rules: Rules, now: int, uptime_ms: int) -> int | None:
+def get_check_interval_ms(
+    state: DeploymentRecord, rules: DeploymentRules, now: int, uptime_ms: int
+) -> int | None:
     """Return how often to probe the ports, or None for not at all."""
     health, progress = state.health, state.progress
     if progress.phase in {"reloading", "rolling_back"}:

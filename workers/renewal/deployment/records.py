@@ -13,7 +13,7 @@ from workers.renewal.outcomes import HookEvent, ProbeResult
 Phase = Literal["reloading", "waiting", "watching", "rolling_back", "done"]
 
 
-class Health(msgspec.Struct, frozen=True):
+class DeploymentHealth(msgspec.Struct, frozen=True):
     """What was last observed.
 
     Attributes:
@@ -57,7 +57,7 @@ class Health(msgspec.Struct, frozen=True):
         return self.state == "stale" and not self.is_partial
 
 
-class Progress(msgspec.Struct, frozen=True):
+class DeploymentProgress(msgspec.Struct, frozen=True):
     """How far the deployment of the certificate `serial` has come.
 
     Attributes:
@@ -78,10 +78,10 @@ class Progress(msgspec.Struct, frozen=True):
     not_after: UnixSeconds | None = None
     event: HookEvent = "renewed"
     previous: str = ""
-    before: Health = Health()
+    before: DeploymentHealth = DeploymentHealth()
     was_served: bool = False
     reloaded_at: int = 0
-    cause: Health = Health()
+    cause: DeploymentHealth = DeploymentHealth()
     attempts: Count = 0
     strikes: Count = 0
     retry_at: int | None = None
@@ -94,11 +94,11 @@ class Progress(msgspec.Struct, frozen=True):
         return self.phase not in {"watching", "done"}
 
 
-class State(msgspec.Struct, frozen=True):
+class DeploymentRecord(msgspec.Struct, frozen=True):
     """All that is known about one deployment."""
 
-    health: Health = Health()
-    progress: Progress = Progress()
+    health: DeploymentHealth = DeploymentHealth()
+    progress: DeploymentProgress = DeploymentProgress()
 
     @property
     def is_rolled_back(self) -> bool:
@@ -132,7 +132,7 @@ class Observation(msgspec.Struct, frozen=True):
         return bool(faults) and not any(probe.served_serial for probe in faults)
 
 
-class Rules(msgspec.Struct, frozen=True):
+class DeploymentRules(msgspec.Struct, frozen=True):
     """What differs between deployments. The defaults are for the host and SSH certificates.
 
     Attributes:

@@ -12,7 +12,11 @@ from msgspec.structs import asdict, replace
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.files import replace_file_without_fsync
 from broker.wire.json_files import decode_json
-from workers.renewal.deployment.records import Health, Progress, State
+from workers.renewal.deployment.records import (
+    DeploymentHealth,
+    DeploymentProgress,
+    DeploymentRecord,
+)
 from workers.shared.certificates.store import CertificateStore
 
 NAME = "delivery.json"
@@ -21,7 +25,7 @@ NAME = "delivery.json"
 class _StoredProgress(msgspec.Struct, frozen=True):
     """Releases up to 0.4.0 wrote the last two fields instead of the first."""
 
-    progress: Progress | None = None
+    progress: DeploymentProgress | None = None
     is_probing: bool = False
     roll_back_to: str = ""
 
@@ -31,10 +35,10 @@ class StateFile:
 
     def __init__(self, store: CertificateStore) -> None:
         self._store, self._path = store, store.directory / NAME
-        self._content, self._state = b"", State()
+        self._content, self._state = b"", DeploymentRecord()
         self._is_saved = True
 
-    def read(self) -> State:
+    def read(self) -> DeploymentRecord:
         try:
             with open(self._path, "rb", buffering=0) as file:  # noqa: PTH123 (runs often, and Path is slow)
                 content = file.read()
@@ -47,7 +51,7 @@ class StateFile:
             self._flush()
         return self._state
 
-    def write(self, state: State) -> None:
+    def write(self, state: DeploymentRecord) -> None:
         if state != self.read():
             self._state, self._is_saved = state, False
             self._flush()
@@ -72,17 +76,24 @@ class StateFile:
             file.seek(0)
             file.write(content)
 
-    def _decode(self, content: bytes) -> State:
+    def _decode(self, content: bytes) -> DeploymentRecord:
         try:
-            health, stored = decode_json(content, Health), decode_json(content, _StoredProgress)
+            health, stored = (
+                decode_json(content, DeploymentHealth),
+                decode_json(content, _StoredProgress),
+            )
         except MalformedMessageError:
-            return State()
-        return State(health, stored.progress) if stored.progress else self._migrate(health, stored)
+            return DeploymentRecord()
+        return (
+            DeploymentRecord(health, stored.progress)
+            if stored.progress
+            else self._migrate(health, stored)
+        )
 
-    def _migrate(self, health: Health, stored: _StoredProgress) -> State:
+    def _migrate(self, health: DeploymentHealth, stored: _StoredProgress) -> DeploymentRecord:
         versions = map(self._store.version, reversed(self._store.list_version_names()))
         not_after = next((v.not_after for v in versions if v and v.serial == health.serial), None)
-        progress = Progress(serial=health.serial, not_after=not_after, attempts=1)
+        progress = DeploymentProgress(serial=health.serial, not_after=not_after, attempts=1)
         if stored.is_probing:
             progress = replace(
                 progress,
@@ -97,4 +108,4 @@ class StateFile:
         health = replace(health, is_final=health.is_final or health.state == "failed")
         if health.needs_retry:
             progress = replace(progress, was_served=health.is_final, retry_at=health.at)
-        return State(health, progress)
+        return DeploymentRecord(health, progress)

@@ -12,8 +12,8 @@ from broker.common.runtime.logs import log
 from broker.common.settings.sections import RenewalSettings
 from broker.wire.console_api import HookRun
 from workers.renewal import outcomes
-from workers.renewal.deployment.observer import Observer
-from workers.renewal.deployment.records import Observation, Progress
+from workers.renewal.deployment.observer import DeploymentObserver
+from workers.renewal.deployment.records import DeploymentProgress, Observation
 from workers.renewal.hookset import HookSet, build_hook_environment
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import LiveCertificate
@@ -35,10 +35,10 @@ class TLSTarget(msgspec.Struct):
 
     store: CertificateStore
     hooks: HookSet
-    observer: Observer
+    observer: DeploymentObserver
     policy: RenewalSettings
     live: LiveCertificate
-    attempt: Progress
+    attempt: DeploymentProgress
     hook_ms: int = 0
 
     @property

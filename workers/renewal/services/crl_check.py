@@ -73,7 +73,7 @@ def judge_port(connect: site_verdict.Connect) -> CRLState:
     return state
 
 
-def _judge_site(prober: SiteProber, plan: site_verdict.Plan, deadline_ms: int) -> CRLState:
+def _judge_site(prober: SiteProber, plan: site_verdict.SiteTestPlan, deadline_ms: int) -> CRLState:
     while (result := prober.try_paths(plan).result) == "outdated" and boottime_ms() < deadline_ms:
         select.poll().poll(RETRY_MS)
     return STATES[result]

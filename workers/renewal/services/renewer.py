@@ -24,14 +24,14 @@ from broker.wire.enrollment import IssuedCertificateChain
 from workers.renewal import outcomes
 from workers.renewal.deployment import machine
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
-from workers.renewal.deployment.records import Health, State
+from workers.renewal.deployment.records import DeploymentHealth, DeploymentRecord
 from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services import helper_client, reports, setup
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks, list_units
 from workers.renewal.services.issuance import REFUSALS, Issuance, IssueCertificate
 from workers.renewal.services.site_tracker import SiteTracker
-from workers.renewal.services.task import Task
+from workers.renewal.services.task import RecurringTask
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.push_renewal.report import format_error_with_hint
@@ -91,7 +91,7 @@ class ServiceRenewer:
         self._sites = SiteTracker(node, config, self._hooks)
         self.units = list_units(config)
         self._deployer = setup.build_deployer(node, directory, label, config, self._hooks)
-        self._state = State()
+        self._state = DeploymentRecord()
         self._status = read_status(directory, label)
         self.unsaved_report: DeploymentReport | None = None
         is_requested = self._status.request_id != config.request_id
@@ -103,7 +103,7 @@ class ServiceRenewer:
         self._misses_revocations = False
         self._approval_polls = 0
         self._copies_stamp = self._status.copies_stamp
-        self._renewal, self._trust, self._check = Task(), Task(), Task()
+        self._renewal, self._trust, self._check = RecurringTask(), RecurringTask(), RecurringTask()
         self._node_stats: tuple[str, ...] = ()
         self._renew_at = self.handled_ms = 0
         self._fraction = 0.0
@@ -262,7 +262,7 @@ class ServiceRenewer:
             self._renew_at = max(self._get_due_time(live), wall_clock_s() + RENEWAL_PAUSE_S)
             self._renewal.succeed(RENEWAL_CHECK_MS)
 
-    def _schedule_retry(self, state: State) -> None:
+    def _schedule_retry(self, state: DeploymentRecord) -> None:
         """Wake up for the machine's next retry, and to renew a certificate that falls due."""
         retry_at = None if state.progress.is_pending else state.progress.retry_at
         self._renew_at = max(retry_at, wall_clock_s() + 1) if retry_at else 0
@@ -363,7 +363,7 @@ class ServiceRenewer:
     def _is_configured(self) -> bool:
         return self._config_file.exists()
 
-    def _write_status(self, record: Health | None) -> bool:
+    def _write_status(self, record: DeploymentHealth | None) -> bool:
         """Save the status if it has changed, and return whether the report has."""
         self._state = self._deployer.state_file.read()
         is_probing = self._state.progress.phase == "waiting"
@@ -408,7 +408,7 @@ class ServiceRenewer:
             self.unsaved_report = None
         return report != before.report
 
-    def _iter_faults(self, record: Health | None) -> Iterator[reports.Fault]:
+    def _iter_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         """Yield what is wrong. The first fault decides the state of the service."""
         yield from self._iter_trust_faults(record)
         if record is None:
@@ -432,7 +432,7 @@ class ServiceRenewer:
                 "waiting", "", self._describe_names_error(), approval_hint=self._get_approval_hint()
             )
 
-    def _iter_trust_faults(self, record: Health | None) -> Iterator[reports.Fault]:
+    def _iter_trust_faults(self, record: DeploymentHealth | None) -> Iterator[reports.Fault]:
         if not self._trust.error:
             return
         if record is None or record.state != "failed":
@@ -440,7 +440,7 @@ class ServiceRenewer:
         elif self._misses_revocations:  # the record has the same cause
             yield reports.Fault("failed", self._trust.step, OLD_CRL)
 
-    def _iter_deployment_faults(self, record: Health) -> Iterator[reports.Fault]:
+    def _iter_deployment_faults(self, record: DeploymentHealth) -> Iterator[reports.Fault]:
         container = self._hooks.container
         if container.successor:  # the cause of whatever the probes see
             is_outdated = record.state in {"stale", "failed"}
@@ -460,7 +460,7 @@ class ServiceRenewer:
             yield reports.Fault("failed", "reload", text, fails_crl_test=True)
 
     def _iter_issuance_faults(
-        self, record: Health | None, *, awaits_more: bool
+        self, record: DeploymentHealth | None, *, awaits_more: bool
     ) -> Iterator[reports.Fault]:
         names_error = "" if awaits_more else self._describe_names_error()
         if error := self._renewal.error or names_error:

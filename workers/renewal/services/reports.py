@@ -24,7 +24,7 @@ from broker.wire.deployments import (
     StoredCertificate,
 )
 from workers.renewal import outcomes
-from workers.renewal.deployment.records import Health
+from workers.renewal.deployment.records import DeploymentHealth
 from workers.shared.certificates.store import CertificateStore
 
 _RESTORED = {
@@ -49,7 +49,7 @@ class Fault(msgspec.Struct, frozen=True):
 def build(
     config: ServiceCertificateConfig,
     store: CertificateStore,
-    record: Health | None,
+    record: DeploymentHealth | None,
     faults: list[Fault],
     *,
     lacks_crl: bool,
@@ -89,7 +89,9 @@ def build(
     )
 
 
-def describe_failure(config: ServiceCertificateConfig, record: Health, *, is_paused: bool) -> str:
+def describe_failure(
+    config: ServiceCertificateConfig, record: DeploymentHealth, *, is_paused: bool
+) -> str:
     """Describe a failed deployment, beginning with what clients get now."""
     text = _RESTORED[record.restored] + record.detail
     if record.is_partial:

@@ -11,7 +11,7 @@ from broker.common.settings.probe_target import parse_tls_probe_target
 from workers.renewal import probe
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.client_paths import ClientPaths
-from workers.renewal.deployment.records import Rules
+from workers.renewal.deployment.records import DeploymentRules
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
@@ -36,7 +36,7 @@ def build_deployer(
         revoked_serials=RevokedSerials(node.paths.trust / CRL_FILE),
     )
     is_managed = bool(config.unit or config.container)
-    rules = Rules(
+    rules = DeploymentRules(
         is_strict=False,
         is_device=not is_managed and not all(map(_is_on_this_host, config.probes)),
         is_watched=is_managed and bool(config.probes),

@@ -54,7 +54,7 @@ class SiteMonitor:
                 scheduler.start(mesh.primary, self._plan_tests())
         return None if scheduler.is_idle else POLL_MS
 
-    def _plan_tests(self) -> list[site_verdict.Plan]:
+    def _plan_tests(self) -> list[site_verdict.SiteTestPlan]:
         """Plan anew, because Docker may create its bridge after this process has started."""
         sites = self._get_sites().items()
         return [plan_test(url, self._settings)._replace(site=site) for url, site in sites]
@@ -84,14 +84,14 @@ class SiteMonitor:
         return any(parse_tls_probe_target(target).port == port for target in targets)
 
 
-def plan_test(url: str, settings: Settings) -> site_verdict.Plan:
+def plan_test(url: str, settings: Settings) -> site_verdict.SiteTestPlan:
     """Seek a site on this host if only a local proxy can reach the check, and else by its name.
 
     A proxy behind one of this host's bridges usually publishes its port here, so it needs no DNS.
     """
     target = parse_tls_probe_target(url)
     site = Site(target.host, target.port, is_required=True)
-    plan = site_verdict.Plan(site, (url,), (target.host,), "always", needs_verdict=True)
+    plan = site_verdict.SiteTestPlan(site, (url,), (target.host,), "always", needs_verdict=True)
     address = split_host_and_port(settings.listen.check)[0]
     if is_loopback(address):
         return plan._replace(targets=(replace(target, host=LOCAL_HOST).url,), fallback=url)

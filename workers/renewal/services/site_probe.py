@@ -24,7 +24,7 @@ from broker.wire.node import NodeEndpoint
 from broker.wire.renewal import CRLTestCertificatesReply
 from workers.renewal import client_paths
 from workers.renewal.services import site_verdict
-from workers.renewal.services.site_verdict import Client, Observation, Plan, Response
+from workers.renewal.services.site_verdict import Client, Observation, Response, SiteTestPlan
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.key import make_key_and_csr
 from workers.shared.certificates.pem import encode_certificate_pem
@@ -39,7 +39,7 @@ RELOAD_PAUSES_S: Final = (1, 4)
 """A server may still be finishing a reload, so a new fault has to last through these."""
 
 
-class Clients(NamedTuple):
+class ProbeCertificates(NamedTuple):
     """The files of the certificates to present, the revoked ones' serials, and this host's name."""
 
     pairs: dict[Client, tuple[Path, Path]]
@@ -54,7 +54,7 @@ class SiteProber:
     def __init__(self, paths: Paths, primary: NodeEndpoint, canceled: threading.Event) -> None:
         self._paths, self._primary, self._canceled = paths, primary, canceled
         self._directory = tempfile.TemporaryDirectory(dir=paths.run)
-        self._clients: Clients | None = None
+        self._clients: ProbeCertificates | None = None
         self._fetched_ms = self._connections = 0
 
     def __enter__(self) -> Self:
@@ -63,13 +63,13 @@ class SiteProber:
     def __exit__(self, *_: object) -> None:
         self._directory.cleanup()
 
-    def get_clients(self) -> Clients:
+    def get_clients(self) -> ProbeCertificates:
         if self._clients is None or boottime_ms() - self._fetched_ms > REUSE_MS:
             self._fetched_ms = boottime_ms()
             self._clients = fetch_clients(self._paths, self._primary, Path(self._directory.name))
         return self._clients
 
-    def observe(self, plan: Plan) -> Observation | None:
+    def observe(self, plan: SiteTestPlan) -> Observation | None:
         """Test a site for its record. Return None if a test would prove nothing now."""
         self._connections = 0
         if not plan.site.is_required and (seen := self._look_without_certificate(plan)):
@@ -85,7 +85,7 @@ class SiteProber:
             return None  # a long test has fetched newer certificates
         return seen._replace(connections=self._connections)
 
-    def try_paths(self, plan: Plan) -> Observation:
+    def try_paths(self, plan: SiteTestPlan) -> Observation:
         """Try every address, because another server block may answer at one of them."""
         paths = [self._try_path(plan, address) for address in _list_addresses(plan)]
         if not paths:
@@ -102,12 +102,12 @@ class SiteProber:
         self._connections += 1
         return response
 
-    def _try_path(self, plan: Plan, address: str) -> Observation:
+    def _try_path(self, plan: SiteTestPlan, address: str) -> Observation:
         connect = partial(self.connect, address, plan.site.name)
         result = site_verdict.classify(connect, plan.revoked, needs_verdict=plan.needs_verdict)
         return Observation(result, address, wall_clock_s())
 
-    def _look_without_certificate(self, plan: Plan) -> Observation | None:
+    def _look_without_certificate(self, plan: SiteTestPlan) -> Observation | None:
         """Return the result of a site that is to get no certificate, which takes no CA."""
         if parse_tls_probe_target(plan.targets[0]).scheme == "mysql":
             return Observation("skipped", plan.targets[0], at=0)
@@ -127,7 +127,7 @@ class SiteProber:
         return is_serial_revoked(self._paths.trust / CRL_FILE, self.get_clients().serials[client])
 
 
-def _list_addresses(plan: Plan) -> list[str]:
+def _list_addresses(plan: SiteTestPlan) -> list[str]:
     name = "" if is_ip_address(plan.site.name) else plan.site.name
     paths = (path for target in plan.targets for path in client_paths.list_paths(target, plan.sans))
     return list(dict.fromkeys(path.target for path in paths if path.name == name))
@@ -152,7 +152,7 @@ def fetch_response(address: str, name: str, pair: tuple[Path, Path] | None) -> R
     return Response(site_verdict.SILENT, has_asked)
 
 
-def fetch_clients(paths: Paths, primary: NodeEndpoint, directory: Path) -> Clients:
+def fetch_clients(paths: Paths, primary: NodeEndpoint, directory: Path) -> ProbeCertificates:
     """Have the CA sign the test certificates, and write them to `directory`."""
     membership = load_membership(paths)
     live = None
@@ -166,7 +166,7 @@ def fetch_clients(paths: Paths, primary: NodeEndpoint, directory: Path) -> Clien
             primary, "POST", "/v1/listed", CRLTestCertificatesBody(csr), CRLTestCertificatesReply
         )
     own = live.tls_listener_chain_path, live.key
-    clients = Clients({"own": own}, {}, answer.crl_number, membership.server_name)
+    clients = ProbeCertificates({"own": own}, {}, answer.crl_number, membership.server_name)
     leaves: dict[Client, bytes] = {"newest": answer.newest, "always": answer.always}
     for client, leaf in leaves.items():
         file = directory / f"{client}.pem"

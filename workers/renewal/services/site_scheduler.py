@@ -23,7 +23,7 @@ from broker.common.units import compute_backoff_ms
 from broker.wire.node import NodeEndpoint
 from workers.renewal import port_budget
 from workers.renewal.services import site_verdict
-from workers.renewal.services.site_verdict import Observation, Plan
+from workers.renewal.services.site_verdict import Observation, SiteTestPlan
 
 RETRY_MS = 10_000
 OPTIONAL_INTERVAL_MS = 3_600_000
@@ -35,7 +35,7 @@ GRACE_S = 120
 class _Timer(msgspec.Struct):
     """When a site's next test is due. That is 0 after a change."""
 
-    budget: port_budget.Share
+    budget: port_budget.PortBudgetShare
     due_ms: int = 0
     failures: int = 0
 
@@ -43,7 +43,7 @@ class _Timer(msgspec.Struct):
 class _Run(threading.Thread):
     """Only the CA can sign a test certificate, so there may be no result while it is away."""
 
-    def __init__(self, paths: Paths, primary: NodeEndpoint, plans: Sequence[Plan]) -> None:
+    def __init__(self, paths: Paths, primary: NodeEndpoint, plans: Sequence[SiteTestPlan]) -> None:
         super().__init__(daemon=True)
         self._paths, self._primary, self._plans = paths, primary, plans
         self.results: dict[str, Observation] = {}
@@ -113,12 +113,14 @@ class SiteScheduler:
             return boottime_ms() >= timer.due_ms
         return _needs_tests(site)
 
-    def start(self, primary: NodeEndpoint, plans: Sequence[Plan]) -> None:
+    def start(self, primary: NodeEndpoint, plans: Sequence[SiteTestPlan]) -> None:
         marked = []
         for plan in plans:
             label = plan.site.label
             if label not in self._timers:
-                self._timers[label] = _Timer(port_budget.Share(plan.targets[0], self._config))
+                self._timers[label] = _Timer(
+                    port_budget.PortBudgetShare(plan.targets[0], self._config)
+                )
             marked.append(plan._replace(follows_change=not self._timers[label].due_ms))
             self._timers[label].due_ms = boottime_ms() + RETRY_MS  # in case there is no result
         self._run = _Run(self._paths, primary, marked)

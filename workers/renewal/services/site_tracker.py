@@ -12,7 +12,7 @@ from workers.renewal.services import site_migration, site_verdict
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
 from workers.renewal.services.site_scheduler import SiteScheduler
-from workers.renewal.services.site_verdict import Observation, Plan
+from workers.renewal.services.site_verdict import Observation, SiteTestPlan
 from workers.shared.certificates.crl_lookup import CRL_FILE, get_crl_file_inode_and_mtime
 from workers.shared.certificates.store import CertificateStore
 
@@ -32,7 +32,7 @@ class SiteTracker:
         if stored is None:
             stored = tuple(site_migration.read_sites(directory, config.probes))
         self._scheduler.store(stored)
-        self._plans: dict[str, Plan] = {}
+        self._plans: dict[str, SiteTestPlan] = {}
         self._crl_file = node.paths.trust / CRL_FILE
         self._crl_stamp = ""
         self._live_stamp: str | None = None
@@ -111,13 +111,15 @@ class SiteTracker:
         self._plans = {label: plan for label, plan in plans.items() if label not in checked}
         self._scheduler.store(site_verdict.reset(sites, checked))
 
-    def _plan_tests(self, sans: tuple[str, ...]) -> dict[str, Plan]:
+    def _plan_tests(self, sans: tuple[str, ...]) -> dict[str, SiteTestPlan]:
         targets: dict[Site, list[str]] = {}
         for target in self._config.probes:
             port = parse_tls_probe_target(target).port
             for path in list_client_paths(target, sans):
                 targets.setdefault(Site(path.name, port), []).append(target)
-        return {site.label: Plan(site, tuple(targets[site]), sans, "newest") for site in targets}
+        return {
+            site.label: SiteTestPlan(site, tuple(targets[site]), sans, "newest") for site in targets
+        }
 
     def _follow_crl(self) -> None:
         """A revocation that the service was not told to load also ends a pass."""

@@ -49,7 +49,7 @@ class Response(NamedTuple):
         return self.status == "HTTP/1.1 403" and header in self.text.lower()
 
 
-class Plan(NamedTuple):
+class SiteTestPlan(NamedTuple):
     """How to test a site.
 
     Attributes:
@@ -157,7 +157,7 @@ def record(site: Site, seen: Observation) -> Site:
     )
 
 
-def needs_confirmation(plan: Plan, seen: Observation) -> bool:
+def needs_confirmation(plan: SiteTestPlan, seen: Observation) -> bool:
     """Return whether a test has found a fault that an unfinished reload could explain."""
     is_new = plan.follows_change or seen.result != plan.site.result
     return (

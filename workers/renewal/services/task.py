@@ -17,7 +17,7 @@ from workers.renewal import outcomes
 from workers.shared.push_renewal.report import format_error_with_hint
 
 
-class Task(msgspec.Struct):
+class RecurringTask(msgspec.Struct):
     """When a recurring task is due, and the step and text of its last error."""
 
     due_ms: int = 0

@@ -15,7 +15,7 @@ from broker.wire import lost_holders
 from broker.wire.revocation_checks import RevokedHolders
 
 
-class Identity(NamedTuple):
+class CertificateIdentity(NamedTuple):
     """The parts of a certificate that a revocation can refer to.
 
     `name_hash` is empty for a server, whose common name need not be that of its holder.
@@ -27,14 +27,14 @@ class Identity(NamedTuple):
     issued_at: float
 
 
-def read_identity(leaf: x509.Certificate) -> Identity:
+def read_identity(leaf: x509.Certificate) -> CertificateIdentity:
     subject = {part.oid: str(part.value) for part in leaf.subject}
     is_client = any(
         isinstance(one.value, x509.ExtendedKeyUsage)
         and ExtendedKeyUsageOID.CLIENT_AUTH in one.value
         for one in leaf.extensions
     )
-    return Identity(
+    return CertificateIdentity(
         leaf.serial_number,
         subject.get(NameOID.SERIAL_NUMBER, ""),
         lost_holders.hash_name(subject.get(NameOID.COMMON_NAME, "")) if is_client else "",
@@ -54,7 +54,7 @@ class Revocations:
         for name_hash, at in filter(None, map(lost_holders.parse_id, holders.holder_ids)):
             self._blocks.setdefault(name_hash, []).append(at)
 
-    def cover(self, identity: Identity, now: int) -> bool:
+    def cover(self, identity: CertificateIdentity, now: int) -> bool:
         if identity.serial in self._serials or identity.holder_id in self._holder_ids:
             return True
         # A block may have been lifted, so it covers only earlier certificates. One that a wrong

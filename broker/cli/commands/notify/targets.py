@@ -182,7 +182,7 @@ def remove(ctx: CLIContext, *, kind: str, local: bool) -> None:
 
 def _share_target(
     ctx: CLIContext, target: NotifyTarget, values: shared.Values, files: Mapping[Path, bytes | None]
-) -> shared_settings.Outcome | None:
+) -> shared_settings.SharedSettingsChange | None:
     """Set the target for all key holders. Return None if only this node can have it."""
     feature, keys = shared.FEATURES[target.kind], OPTION_KEYS[target.kind]
     if ctx.settings.notify.allow_http and "allow_http" in keys and target.url.startswith("http:"):

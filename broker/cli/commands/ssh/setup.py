@@ -73,7 +73,7 @@ def enable(ctx: CLIContext, *, allow: tuple[str, ...], host_key: str, dry_run: b
         mapping = mapping if allow else previous.allow
         host_key = host_key or _get_earlier_host_key(previous)
     view = ctx.create_api_client().call(wire.GetSSHTrust())
-    request = plan.Request(
+    request = plan.SSHSetupRequest(
         ctx.home, load_own_membership(ctx).mesh_id, mapping, host_key, get_node_uid(ctx)
     )
     with as_root(ctx):
@@ -101,7 +101,7 @@ def _get_earlier_host_key(previous: SSHSetup) -> str:
     return server.NO_HOST_KEY if not file else file if Path(file).exists() else ""
 
 
-def _confirm(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> None:
+def _confirm(ctx: CLIContext, planned: plan.SSHSetupPlan, *, dry_run: bool) -> None:
     """Say who is affected, and ask. A script needs --yes only to apply other people's changes."""
     consequences = _list_consequences(planned)
     for consequence in consequences:
@@ -111,7 +111,7 @@ def _confirm(ctx: CLIContext, planned: plan.Plan, *, dry_run: bool) -> None:
         ctx.confirm("Continue?")
 
 
-def _list_consequences(planned: plan.Plan) -> list[str]:
+def _list_consequences(planned: plan.SSHSetupPlan) -> list[str]:
     unloaded = (
         f"reloading sshd will also apply the changes in {file}, which it has not loaded yet"
         for file in planned.unloaded
@@ -119,7 +119,7 @@ def _list_consequences(planned: plan.Plan) -> list[str]:
     return [*planned.consequences, *unloaded]
 
 
-def _changes_setup(planned: plan.Plan, previous: SSHSetup | None) -> bool:
+def _changes_setup(planned: plan.SSHSetupPlan, previous: SSHSetup | None) -> bool:
     """Return whether a plan changes who has access, a trusted CA or a configuration file."""
     setup = planned.setup
     if previous is None or not previous.is_complete or planned.search_uid:
@@ -132,7 +132,7 @@ def _changes_setup(planned: plan.Plan, previous: SSHSetup | None) -> bool:
 
 
 def _print_ssh_enable_result(
-    ctx: CLIContext, planned: plan.Plan, *, changed: bool, dry_run: bool
+    ctx: CLIContext, planned: plan.SSHSetupPlan, *, changed: bool, dry_run: bool
 ) -> None:
     setup = planned.setup
     files = [

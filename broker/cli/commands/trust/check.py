@@ -108,7 +108,7 @@ def check(
     target = _parse_site(site)
     upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
     ctx.require_settings_file()
-    service, place = None, proxy_container.Place()
+    service, place = None, proxy_container.ProxyLocation()
     if proxy:
         if site:
             _require_no_harm(ctx, proxy, target)
@@ -187,7 +187,7 @@ def _require_no_harm(ctx: CLIContext, proxy: str, site: probe_target.TLSProbeTar
         )
 
 
-def _require_reachable(ctx: CLIContext, place: proxy_container.Place, address: str) -> None:
+def _require_reachable(ctx: CLIContext, place: proxy_container.ProxyLocation, address: str) -> None:
     """Refuse a configuration with which the proxy would lock out every client."""
     host, port = advertised_addresses.split_host_and_port(address)
     is_wildcard = host in advertised_addresses.WILDCARD_ADDRESSES
@@ -319,7 +319,7 @@ def _get_address_for_proxy(address: str, gateway: str = "") -> str:
     return advertised_addresses.join_host_port(gateway or "127.0.0.1", port)
 
 
-def _list_endpoints(place: proxy_container.Place, port: int) -> Sequence[str]:
+def _list_endpoints(place: proxy_container.ProxyLocation, port: int) -> Sequence[str]:
     """The host's nginx.conf says nothing about the addresses in a container's own network."""
     return () if place.is_separate else server_config.list_nginx_endpoints(NGINX_CONFIG, port)
 
@@ -356,8 +356,8 @@ def _print_certificate_step(
     ctx: CLIContext,
     proxy: str,
     site: probe_target.TLSProbeTarget,
-    service: proxy_service.Choice,
-    place: proxy_container.Place,
+    service: proxy_service.ProxyService,
+    place: proxy_container.ProxyLocation,
     *,
     is_public: bool,
 ) -> None:
@@ -373,7 +373,7 @@ def _print_host_steps(
     ctx: CLIContext,
     proxy: str,
     site: probe_target.TLSProbeTarget,
-    service: proxy_service.Choice,
+    service: proxy_service.ProxyService,
     *,
     is_public: bool,
 ) -> None:
@@ -400,8 +400,8 @@ def _make_private_name(ctx: CLIContext, label: str) -> str:
 def _print_container_steps(
     ctx: CLIContext,
     site: probe_target.TLSProbeTarget,
-    service: proxy_service.Choice,
-    place: proxy_container.Place,
+    service: proxy_service.ProxyService,
+    place: proxy_container.ProxyLocation,
     *,
     is_public: bool,
 ) -> None:
@@ -418,7 +418,9 @@ def _print_container_steps(
         )
 
 
-def _print_backend_note(ctx: CLIContext, place: proxy_container.Place, backend: str) -> None:
+def _print_backend_note(
+    ctx: CLIContext, place: proxy_container.ProxyLocation, backend: str
+) -> None:
     host, port = advertised_addresses.split_host_and_port(backend)
     if place.is_separate and is_loopback(host) and port not in place.listening:
         ctx.screen.print_note(
@@ -431,7 +433,7 @@ def _print_next_steps(
     ctx: CLIContext,
     proxy: str,
     site: probe_target.TLSProbeTarget,
-    place: proxy_container.Place,
+    place: proxy_container.ProxyLocation,
     *,
     is_restricted: bool,
 ) -> None:
@@ -459,13 +461,17 @@ def _warn_of_ways_around(
         ctx.screen.warn(ProblemCode.CHECK_AVOIDABLE, way, site.host)
 
 
-def _may_leave_host(address: str, place: proxy_container.Place) -> bool:
+def _may_leave_host(address: str, place: proxy_container.ProxyLocation) -> bool:
     host = advertised_addresses.split_host_and_port(address)[0]
     return not (is_loopback(host) or host == place.gateway or is_on_internal_bridge(host))
 
 
 def _print_warnings(
-    ctx: CLIContext, result: TrustCheckResult, place: proxy_container.Place, *, enable: bool | None
+    ctx: CLIContext,
+    result: TrustCheckResult,
+    place: proxy_container.ProxyLocation,
+    *,
+    enable: bool | None,
 ) -> None:
     if not result.address and enable is None:
         command = ctx.format_command("trust check --enable")

@@ -12,7 +12,7 @@ from broker.cli.commands.trust.page import page
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.truststore.anchor import TrustAnchor, load_node_trust_anchors
-from broker.cli.truststore.base import Finding, Store, UnavailableStore
+from broker.cli.truststore.base import RootTrustState, TrustStore, UnavailableStore
 from broker.cli.truststore.discovery import STORE_KINDS, find_trust_stores
 from broker.cli.truststore.nss import NSSStore
 from broker.common.display.formatting import group_digits
@@ -141,13 +141,13 @@ class _TrustStoreOperation:
     """An install or uninstall operation, with the store states in which it has nothing to do."""
 
     def __init__(
-        self, verb: str, done: frozenset[str], act: Callable[[Store, TrustAnchor], None]
+        self, verb: str, done: frozenset[str], act: Callable[[TrustStore, TrustAnchor], None]
     ) -> None:
         self.verb = verb
         self.done = done
         self.act = act
 
-    def inspect(self, store: Store, anchor: TrustAnchor) -> Finding:
+    def inspect(self, store: TrustStore, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in a store. An absent root needs no advice when uninstalling."""
         finding = store.get_anchor_install_status(anchor)
         if self.verb == "install":
@@ -156,7 +156,7 @@ class _TrustStoreOperation:
             finding = replace(finding, state="none")
         return replace(finding, hint="") if finding.state in self.done else finding
 
-    def apply_to_store(self, store: Store, anchor: TrustAnchor) -> Finding:
+    def apply_to_store(self, store: TrustStore, anchor: TrustAnchor) -> RootTrustState:
         """Apply the operation to one store and return its new state.
 
         An error is returned in the finding so that the remaining stores are still processed.
@@ -168,7 +168,7 @@ class _TrustStoreOperation:
             self.act(store, anchor)
         except MeshError as error:
             detail = f"{before.detail}; {error.detail}" if before.detail else error.detail
-            return Finding(before.store, before.place, before.state, detail, error.hint)
+            return RootTrustState(before.store, before.place, before.state, detail, error.hint)
         return self.inspect(store, anchor)
 
 
@@ -268,13 +268,13 @@ def _build_mesh_identity_json(anchors: tuple[TrustAnchor, ...]) -> dict[str, Any
 
 
 def _build_store_states_json(
-    findings: Iterable[tuple[TrustAnchor, Finding]],
+    findings: Iterable[tuple[TrustAnchor, RootTrustState]],
 ) -> list[dict[str, Any]]:
     return [{"pin": anchor.pin, **asdict(finding)} for anchor, finding in findings]
 
 
 def _print_trust_store_states(
-    ctx: CLIContext, findings: Iterable[tuple[TrustAnchor, Finding]]
+    ctx: CLIContext, findings: Iterable[tuple[TrustAnchor, RootTrustState]]
 ) -> None:
     rows = list(findings)
     ctx.screen.print_table(

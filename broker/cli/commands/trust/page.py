@@ -81,9 +81,9 @@ def page(
 
 def _change_settings(
     ctx: CLIContext, port: int | None, *, enable: bool | None, local: bool
-) -> shared_settings.Outcome:
+) -> shared_settings.SharedSettingsChange:
     if enable is None and not port:
-        return shared_settings.Outcome(changed=False, is_running=False)
+        return shared_settings.SharedSettingsChange(changed=False, is_running=False)
     if (enable or port) and ctx.paths.timer.exists():
         raise ConflictError(
             "this node runs from a timer, so it cannot serve the page",

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from broker.cli.commands.trust.proxy_service import PLAIN_PATH, Choice
+from broker.cli.commands.trust.proxy_service import PLAIN_PATH, ProxyService
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.reload_plan import check_endpoint_can_be_bound
 from broker.common.deploy import container_lookup, containers
@@ -22,7 +22,7 @@ _PORT_HOLDERS = frozenset({"docker-proxy", "dockerd", "conmon"})
 _LISTENING = "0A"
 
 
-class Place(NamedTuple):
+class ProxyLocation(NamedTuple):
     """Where a proxy runs. Without a `container`, that is this host.
 
     Attributes:
@@ -44,7 +44,7 @@ class Place(NamedTuple):
     listening: frozenset[int] = frozenset()
 
 
-def locate(service: Choice, port: int) -> Place:
+def locate(service: ProxyService, port: int) -> ProxyLocation:
     """Look up the service's container, or else the one that publishes `port`, which may be 0."""
     name = service.container
     with run_as_root_if_started_as_root() as is_root:
@@ -59,13 +59,13 @@ def locate(service: Choice, port: int) -> Place:
                 name = found[1].plain_name
                 return _describe(*found, service, port)
         except ReloadError as error:
-            return Place(name, is_separate=True, is_known=False, obstacle=str(error))
-    return Place()
+            return ProxyLocation(name, is_separate=True, is_known=False, obstacle=str(error))
+    return ProxyLocation()
 
 
-def _describe(engine: str, container: Container, service: Choice, port: int) -> Place:
+def _describe(engine: str, container: Container, service: ProxyService, port: int) -> ProxyLocation:
     directory = container.find_directory(service.directory)
-    place = Place(
+    place = ProxyLocation(
         container.plain_name, directory=directory if PLAIN_PATH.fullmatch(directory) else ""
     )
     owner = containers.find_network_owner(engine, container)

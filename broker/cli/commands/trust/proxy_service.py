@@ -19,7 +19,7 @@ from broker.common.settings.probe_target import TLSProbeTarget, parse_tls_probe_
 PLAIN_PATH = re.compile(r"/[A-Za-z0-9/._@+-]+")
 
 
-class Choice(NamedTuple):
+class ProxyService(NamedTuple):
     """A service of this host, or one that the user has yet to add."""
 
     label: str
@@ -29,14 +29,14 @@ class Choice(NamedTuple):
     engine: str = ""
 
 
-def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool) -> Choice:
+def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool) -> ProxyService:
     """Return the service that delivers the site's files to this proxy, or else an unused label."""
     usual = get_service_label(site.host, is_public=is_public)
     try:
         directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
         configs = sorted(list_configs(directory), key=lambda config: config.label != usual)
     except (MeshError, OSError):
-        return Choice(usual, get_certificate_directory(usual))
+        return ProxyService(usual, get_certificate_directory(usual))
     for config in configs:
         if is_public:
             fits = config.label == usual
@@ -47,7 +47,7 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
             fits = has_name and (is_usual or _reaches_proxy(config, proxy, site.port))
         # The node can write this path, and it goes into a configuration that root reads.
         if fits and PLAIN_PATH.fullmatch(config.place):
-            return Choice(
+            return ProxyService(
                 config.label,
                 config.place,
                 exists=True,
@@ -55,7 +55,7 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
                 engine=config.engine,
             )
     label = _find_unused_label(usual, configs)
-    return Choice(label, get_certificate_directory(label))
+    return ProxyService(label, get_certificate_directory(label))
 
 
 def _read_server_names(directory: Path, config: ServiceCertificateConfig) -> tuple[str, ...]:

@@ -194,7 +194,7 @@ def _require_root_key(
     authority: AuthorityState,
     vault: StoredCA,
     request: RenewIssuingCertificate | ReissueIssuingCertificate,
-) -> root_key.Copies:
+) -> root_key.RootKeyCopies:
     """Return the encrypted root key. Raise if it is not here or a CA rollover is in progress."""
     if not request.passphrase and not request.kit:
         raise errors.MalformedMessageError("the request has neither a passphrase nor a kit")

@@ -250,7 +250,7 @@ def _generate_key_slot(
     return NewKeySlot(updated, slot, secret, peer_share, totp_secret)
 
 
-def _find_next_root_key(authority: AuthorityState) -> root_key.Copies | None:
+def _find_next_root_key(authority: AuthorityState) -> root_key.RootKeyCopies | None:
     """Return the root key of a pending rollover, if a passphrase set by the kit should open it."""
     row = authority.node.rollover()
     if row is None or row.phase != "trusting":
@@ -262,8 +262,8 @@ def _find_next_root_key(authority: AuthorityState) -> root_key.Copies | None:
 def _generate_with_kit(
     sealed: SealedKeys,
     request: key_slots.AddKeySlot,
-    copies: root_key.Copies | None,
-    next_copies: root_key.Copies | None,
+    copies: root_key.RootKeyCopies | None,
+    next_copies: root_key.RootKeyCopies | None,
     sealer: CASecretEncryptor,
     cost: KDFCost,
 ) -> NewKeySlot:

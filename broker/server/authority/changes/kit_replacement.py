@@ -107,7 +107,7 @@ def _require_allowed(authority: AuthorityState) -> None:
 def _prepare(
     request: ReplaceKit,
     recovery_key: str,
-    copies: root_key.Copies,
+    copies: root_key.RootKeyCopies,
     shared: list[bytes],
     sealer: CASecretEncryptor,
 ) -> _Replacement:
@@ -135,7 +135,7 @@ def _prepare(
 
 
 def _open_root_key(
-    request: ReplaceKit, copies: root_key.Copies, shared: list[bytes], wrapping_key: bytes
+    request: ReplaceKit, copies: root_key.RootKeyCopies, shared: list[bytes], wrapping_key: bytes
 ) -> bytes | None:
     """Return the root key if either of the operator's secrets opens any copy of it."""
     vault = copies.vault

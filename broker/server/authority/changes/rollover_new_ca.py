@@ -55,7 +55,7 @@ class NextCAParams(RedactedRepr, msgspec.Struct, frozen=True):
     kit: str
     kdf: seal_format.KDFCost
     now: UnixSeconds
-    old_root_key: root_key.Copies
+    old_root_key: root_key.RootKeyCopies
     kit_text: str = ""
     keeps_name: bool = False
     without_kit: bool = False

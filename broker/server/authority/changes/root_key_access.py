@@ -61,7 +61,10 @@ def set_access(
 
 
 def _add(
-    copies: root_key.Copies, request: SetRootKeyAccess, cost: KDFCost, sealer: CASecretEncryptor
+    copies: root_key.RootKeyCopies,
+    request: SetRootKeyAccess,
+    cost: KDFCost,
+    sealer: CASecretEncryptor,
 ) -> seal.SealedKeys:
     sealed = copies.vault.sealed
     key = copies.decrypt(b"", request.kit)
@@ -73,7 +76,7 @@ def _add(
     return sealed.with_root_key_copies((*existing, added))
 
 
-def _erase(copies: root_key.Copies, kit: str) -> seal.SealedKeys:
+def _erase(copies: root_key.RootKeyCopies, kit: str) -> seal.SealedKeys:
     if not copies.shared:
         raise errors.ConflictError(
             "the root key is not shared, so this host's copy may be the only one",

@@ -29,7 +29,7 @@ from broker.wire.reasons import Reason
 from broker.wire.root_key import DeclineRootKey, RootKeySharing, ShareRootKey
 
 
-class Copies(msgspec.Struct, frozen=True):
+class RootKeyCopies(msgspec.Struct, frozen=True):
     """The encrypted copies of a CA's root key on one node. Safe to pass to a thread."""
 
     vault: StoredCA
@@ -52,12 +52,12 @@ class Copies(msgspec.Struct, frozen=True):
         return shared_root_key.decrypt(self.shared, self.vault.root, self.vault.sealed, secret)
 
 
-def find_copies(authority: AuthorityState, vault: StoredCA) -> Copies:
+def find_copies(authority: AuthorityState, vault: StoredCA) -> RootKeyCopies:
     shared = authority.ledger.get_shared_root_key(compute_sha256_fingerprint(vault.root))
-    return Copies(vault, find_sealed_root_key(authority.paths.authority, vault), shared)
+    return RootKeyCopies(vault, find_sealed_root_key(authority.paths.authority, vault), shared)
 
 
-def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool) -> Copies:
+def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool) -> RootKeyCopies:
     """Return the copies, or raise `NotFoundError` if the caller's kind of secret opens none."""
     copies, sharing = find_copies(authority, vault), get_sharing(authority)
     host, here = find_host(authority), authority.node.host
@@ -195,7 +195,9 @@ def is_spare_copy(authority: AuthorityState, vault: StoredCA | None) -> bool:
     )
 
 
-def find_copies_for_new_passphrase(authority: AuthorityState, vault: StoredCA) -> Copies | None:
+def find_copies_for_new_passphrase(
+    authority: AuthorityState, vault: StoredCA
+) -> RootKeyCopies | None:
     """Return the root key, if a passphrase that the recovery kit sets here should open it."""
     copies = find_copies(authority, vault)
     if copies.local is None:

@@ -23,7 +23,7 @@ from broker.wire.problems import Problem, ProblemCode
 SKIPPED_SHOWN = 5
 
 
-class Plan(msgspec.Struct, frozen=True):
+class HostDomainChange(msgspec.Struct, frozen=True):
     """The members whose SANs change, with their new SANs, and the names that stay with others."""
 
     changes: tuple[tuple[MemberRow, tuple[str, ...]], ...] = ()
@@ -63,7 +63,7 @@ def _fits(mesh: MeshRow, name: str, sans: tuple[str, ...]) -> bool:
     return len(sans) < SANS_MAX and is_permitted_san(name, names=mesh.policy.names, networks=())
 
 
-def plan_change(ledger: Ledger, mesh: MeshRow, old_domain: str, now: int) -> Plan:
+def plan_change(ledger: Ledger, mesh: MeshRow, old_domain: str, now: int) -> HostDomainChange:
     """Plan to move every member from `old_domain` to the host domain of `mesh`.
 
     The members' names are compared in memory, because asking the name registry about each of
@@ -84,10 +84,10 @@ def plan_change(ledger: Ledger, mesh: MeshRow, old_domain: str, now: int) -> Pla
                 added = (name,)
         if (*sans, *added) != member.sans:
             changes.append((member, (*sans, *added)))
-    return Plan(tuple(changes), tuple(skipped))
+    return HostDomainChange(tuple(changes), tuple(skipped))
 
 
-def apply_plan(authority: AuthorityState, batch: Batch, plan: Plan, actor: str) -> None:
+def apply_plan(authority: AuthorityState, batch: Batch, plan: HostDomainChange, actor: str) -> None:
     """Journal the new SANs, and have each member renew."""
     for member, sans in plan.changes:
         fact = MemberRenamed(member.member_id, member.host, member.host, sans, member.endpoint)

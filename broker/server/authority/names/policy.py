@@ -255,7 +255,7 @@ def set_policy(
                 "the policy was changed by another request in the meantime",
                 hint="certmesh ca policy show",
             )
-        plan = host_domain.Plan()
+        plan = host_domain.HostDomainChange()
         if "host_domain" in changed:
             new_mesh, old_domain = replace(mesh, policy=new_policy), mesh.policy.host_domain
             plan = host_domain.plan_change(authority.ledger, new_mesh, old_domain, caller.now)

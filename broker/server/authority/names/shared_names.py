@@ -23,7 +23,7 @@ from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 
-class Sharing(NamedTuple):
+class SharedName(NamedTuple):
     """A service's name that `member` has too, itself or in its service `other`."""
 
     name: str
@@ -53,7 +53,7 @@ def may_share(ledger: Ledger, guest: GuestRow, name: str, other: NameClaim) -> b
     return other.holder_id == guest.owner
 
 
-def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> list[Sharing]:
+def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> list[SharedName]:
     """Return with whom a guest would share new names, which have passed the other checks.
 
     Raises:
@@ -75,7 +75,7 @@ def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> li
 
 def _iter_sharings(
     node: NodeState, guest: GuestRow, names: Iterable[str], now: int
-) -> Iterator[Sharing]:
+) -> Iterator[SharedName]:
     ledger, mesh = node.ledger, node.require_key_holder_role()
     owner = ledger.member(guest.owner)
     assert owner is not None
@@ -83,14 +83,14 @@ def _iter_sharings(
         claim = NameClaim("granted", guest.guest_id, guest.label, name)
         others = list(name_registry.find_conflicting_name_claims(ledger, mesh, claim, now))
         if name in owner.endpoint.addresses or any(not other.is_guest for other in others):
-            yield Sharing(name, owner, "", owner.role != "member" or bool(owner.nominated))
+            yield SharedName(name, owner, "", owner.role != "member" or bool(owner.nominated))
         for other in others:
             service = ledger.get_guest(other.holder_id)
             if service is not None and (member := ledger.member(service.owner)) is not None:
-                yield Sharing(name, member, service.service, service.owner != guest.owner)
+                yield SharedName(name, member, service.service, service.owner != guest.owner)
 
 
-def require_consent(found: list[Sharing], *, share: bool) -> tuple[str, ...]:
+def require_consent(found: list[SharedName], *, share: bool) -> tuple[str, ...]:
     """Return the shared names to journal, or raise `NameNotAllowedError` if consent is missing."""
     if not share and (first := next((one for one in found if one.needs_consent), None)):
         raise NameNotAllowedError(
@@ -103,7 +103,7 @@ def require_none_with_services(ledger: Ledger, member: MemberRow) -> None:
     """Raise `NameNotAllowedError` if a future key holder shares a name with its own service."""
     for guest in ledger.list_guests_owned_by_member(member.member_id):
         if names := set(guest.names) & {*member.sans, *member.endpoint.addresses}:
-            sharing = Sharing(min(names), member, "", needs_consent=True)
+            sharing = SharedName(min(names), member, "", needs_consent=True)
             raise NameNotAllowedError(
                 f"service {guest.service}: {sharing.describe()}",
                 hint=f"to allow that: certmesh standby nominate {member.host} --share",

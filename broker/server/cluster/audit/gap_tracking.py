@@ -6,7 +6,7 @@ from broker.server.cluster.audit.state import AuditState
 from broker.server.cluster.failover import recovery_reviews
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps, presence
-from broker.server.engine.peers.former_primaries import Succession
+from broker.server.engine.peers.former_primaries import PrimaryChange
 from broker.server.ledger.ledger import Ledger
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import MergeConflictReviewed
@@ -118,7 +118,7 @@ def _open_for_earlier_releases(audit: AuditState, batch: Batch, now_ms: Millis) 
         batch.on_rollback.append(lambda: setattr(audit, "assessed_term", 0))
 
 
-def _is_in_doubt(ledger: Ledger, succession: Succession) -> bool:
+def _is_in_doubt(ledger: Ledger, succession: PrimaryChange) -> bool:
     stamp, fact = succession.stamp, succession.fact
     if fact.cause in RECOVERY_CAUSES:
         return not fact.evidence.endswith(recovery_reviews.ASSESSED)

@@ -20,7 +20,7 @@ class Urgency(IntEnum):
     DAY = DAY_S
 
 
-class Spending(NamedTuple):
+class WrittenCopy(NamedTuple):
     at: int
     size_bytes: int
 
@@ -38,17 +38,17 @@ EVENT_URGENCY = {event: key for key, events in _ROUTINE_EVENTS.items() for event
 """Other events are urgent by default, so a new kind of record is copied without being declared."""
 
 
-def list_recent(spent: tuple[Spending, ...], now: int) -> tuple[Spending, ...]:
+def list_recent(spent: tuple[WrittenCopy, ...], now: int) -> tuple[WrittenCopy, ...]:
     return tuple(one for one in spent if 0 <= now - one.at < DAY_S)
 
 
-def is_due(urgency: Urgency, spent: tuple[Spending, ...], now: int) -> bool:
+def is_due(urgency: Urgency, spent: tuple[WrittenCopy, ...], now: int) -> bool:
     """Return whether to write a copy now. `spent` lists the earlier ones, oldest first."""
     is_too_soon = bool(spent) and 0 <= now - spent[-1].at < urgency
     return not is_too_soon and is_affordable(urgency, spent, now)
 
 
-def is_affordable(urgency: Urgency, spent: tuple[Spending, ...], now: int) -> bool:
+def is_affordable(urgency: Urgency, spent: tuple[WrittenCopy, ...], now: int) -> bool:
     """Return whether another copy fits into the budget of the last 24 hours.
 
     Routine copies are evenly spaced. Urgent ones do not wait until `BURST_BYTES` are used. The rest

@@ -19,7 +19,7 @@ from broker.common.runtime.logs import log
 from broker.common.units import Millis, UnixSeconds
 from broker.server.cluster.backup import copy_budget, file, keepers, schedule
 from broker.server.cluster.backup.copy_budget import Urgency
-from broker.server.cluster.backup.state import Backlog, BackupState, SavedCopies
+from broker.server.cluster.backup.state import BackupState, ChangesSinceCopy, SavedCopies
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import held_copies
 from broker.server.ledger.rows import JournalRow
@@ -106,7 +106,7 @@ def find_urgency(backups: BackupState, offered: HeldCopy) -> Urgency:
     """Return the urgency of what has changed since this copy. Each row is read once."""
     copies = backups.copies
     if copies.backlog.digest != offered.digest:
-        copies.backlog = Backlog(offered.digest, offered.sequence)
+        copies.backlog = ChangesSinceCopy(offered.digest, offered.sequence)
     backlog = copies.backlog
     if backlog.urgency is not Urgency.MINUTE and backlog.sequence < backups.ledger.head.sequence:
         for row in backups.ledger.list_audit_rows(backlog.sequence, ROWS_PER_CHECK):
@@ -229,7 +229,7 @@ def _record_copy(
     copies.failure = ""
     copies.retry_delay_ms = 0
     earlier = copy_budget.list_recent(copies.saved.spent, outcome.created_at)
-    spent = (*earlier, copy_budget.Spending(outcome.created_at, outcome.size_bytes))
+    spent = (*earlier, copy_budget.WrittenCopy(outcome.created_at, outcome.size_bytes))
     saved = replace(copies.saved, offered=outcome, keys=keys, setup=setup, pin=pin, spent=spent)
     _save(backups, batch, saved)
 

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from broker.server.authority.keys.state import AuthorityState
-from broker.server.cluster.backup.copy_budget import Spending, Urgency
+from broker.server.cluster.backup.copy_budget import Urgency, WrittenCopy
 from broker.server.cluster.backup.file import BackupParams, StagedBackup
 from broker.server.cluster.backup.keeper_state import KeeperState
 from broker.server.cluster.failover.state import FailoverState
@@ -43,11 +43,11 @@ class SavedCopies(Body, frozen=True):
     offered: HeldCopy | None = None
     pin: str = ""
     keys: str = ""
-    spent: tuple[Spending, ...] = ()
+    spent: tuple[WrittenCopy, ...] = ()
     setup: str = ""
 
 
-class Backlog(msgspec.Struct):
+class ChangesSinceCopy(msgspec.Struct):
     """The urgency of the journal rows that follow the copy `digest`, up to `sequence`."""
 
     digest: str = ""
@@ -66,7 +66,7 @@ class CopyProgress(msgspec.Struct):
     """The primary's work on the copy that it offers to members."""
 
     saved: SavedCopies = SavedCopies()
-    backlog: Backlog = msgspec.field(default_factory=Backlog)
+    backlog: ChangesSinceCopy = msgspec.field(default_factory=ChangesSinceCopy)
     uptimes: dict[str, Uptime] = msgspec.field(default_factory=dict)
     running: bool = False
     failure: str = ""

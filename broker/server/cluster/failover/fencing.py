@@ -19,7 +19,7 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.cluster.failover.takeover import apply_election_effects
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
-from broker.server.engine.node.state import Fence, NodeState, Rejection
+from broker.server.engine.node.state import Fence, MembershipRejection, NodeState
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import BundleChanged
 from broker.wire.failover_probes import PeerProbeResult
@@ -63,7 +63,7 @@ def record_probe(
     if node.election is None or node.membership is None or node.role == "member":
         return
     if probe.refusal == ErrorCode.REVOKED.value and probe.host not in failover.overruled:
-        rejection = Rejection(probe.error, probe.refusal_reason)
+        rejection = MembershipRejection(probe.error, probe.refusal_reason)
         node.mesh_view.rejected_by[probe.host] = rejection
         if node.hold_reason() or not _has_current_certificate(node):
             return  # as after a restore, the rejection may concern an identity that it has given up
@@ -100,13 +100,13 @@ def record_bundle(
     _stop(failover, batch, now_ms)
 
 
-def _build_rejection(node: NodeState, body: TrustBundleContents) -> Rejection:
+def _build_rejection(node: NodeState, body: TrustBundleContents) -> MembershipRejection:
     for holder in body.key_holders:
         if holder.endpoint.host == node.host:
             where = "".join(f" at {address}" for address in holder.endpoint.addresses[:1])
             detail = f"another machine{where} has replaced {node.host}"
-            return Rejection(detail, Reason.MEMBER_NAME_TAKEN)
-    return Rejection(f"{node.host} was revoked", Reason.MEMBER_REVOKED)
+            return MembershipRejection(detail, Reason.MEMBER_NAME_TAKEN)
+    return MembershipRejection(f"{node.host} was revoked", Reason.MEMBER_REVOKED)
 
 
 def _stop(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:

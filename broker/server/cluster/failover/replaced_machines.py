@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from broker.common.clock import wall_clock_s
 from broker.common.units import Millis
-from broker.server.cluster.failover.state import FailoverState, Sighting
+from broker.server.cluster.failover.state import FailoverState, OldMachineContact
 from broker.server.engine.node import peer_auth
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
 from broker.server.engine.peers import former_primaries
@@ -96,10 +96,10 @@ def record_answer(
     if all(row.member_id != answer.member_id for row in list_replaced(failover.ledger)):
         return
     has_stopped = is_member_revoked(answer.member_id, body, RememberedRevocations())
-    failover.sightings[answer.member_id] = Sighting(answer.address, now_ms, has_stopped)
+    failover.sightings[answer.member_id] = OldMachineContact(answer.address, now_ms, has_stopped)
 
 
-def _has_joined_again(failover: FailoverState, sighting: Sighting, now_ms: Millis) -> bool:
+def _has_joined_again(failover: FailoverState, sighting: OldMachineContact, now_ms: Millis) -> bool:
     """Return whether a host has enrolled with that address since the sighting."""
     seen_at = wall_clock_s() - (now_ms - sighting.at_ms) // 1000
     page = failover.ledger.list_active_members_page("", MEMBERS_SCANNED_MAX)

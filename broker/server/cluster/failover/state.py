@@ -134,7 +134,7 @@ class ReplacementPoll(msgspec.Struct):
     members_asked: int = 0
 
 
-class Sighting(NamedTuple):
+class OldMachineContact(NamedTuple):
     """Where and when a machine that a restore replaced last answered."""
 
     address: str
@@ -253,7 +253,7 @@ class FailoverState(Subsystem):
         default_factory=dict
     )
     overruled: set[str] = msgspec.field(default_factory=set)
-    sightings: dict[str, Sighting] = msgspec.field(default_factory=dict)
+    sightings: dict[str, OldMachineContact] = msgspec.field(default_factory=dict)
     replaced_leads: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     takeover_ms: int | None = None
     on_step_down: tuple[Callable[[], None], ...] = ()

@@ -191,7 +191,9 @@ def _add_missing_host_domain_names(
     if mesh is None or not mesh.policy.host_domain or not (joined or is_new):
         return
     changes = host_domain.plan_change(replication.ledger, mesh, "", batch.now).changes
-    plan = host_domain.Plan(tuple(c for c in changes if is_new or c[0].member_id in joined))
+    plan = host_domain.HostDomainChange(
+        tuple(c for c in changes if is_new or c[0].member_id in joined)
+    )
     host_domain.apply_plan(replication.authority, batch, plan, actor)
 
 

@@ -37,7 +37,7 @@ class MemberDeployments(Body, frozen=True):
     host: HostReport | None = None
 
 
-class Objections(Body, frozen=True):
+class InvalidDeployments(Body, frozen=True):
     """What the CA knows to be wrong with deployments, whatever their hosts report.
 
     Attributes:

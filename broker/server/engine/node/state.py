@@ -11,7 +11,7 @@ from broker.common.errors import NoMeshError, NotPrimaryError, WithheldError
 from broker.common.units import Millis
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
-from broker.server.engine.host_reports.deployments import DeploymentTable, Objections
+from broker.server.engine.host_reports.deployments import DeploymentTable, InvalidDeployments
 from broker.server.engine.host_reports.host_services import DutyIndex
 from broker.server.engine.host_reports.presence import PresenceTable
 from broker.server.engine.node import cache
@@ -41,7 +41,7 @@ LOST_AFTER_HEARTBEATS = 2
 Shutdown = Literal["", "restart", "stop"]
 
 
-class Rejection(NamedTuple):
+class MembershipRejection(NamedTuple):
     """A key holder's error for a node that it does not accept as a member. Empty means none."""
 
     detail: str = ""
@@ -64,7 +64,7 @@ class Fence(msgspec.Struct, frozen=True):
 
     member_id: str = ""
     host: str = ""
-    rejection: Rejection = Rejection()
+    rejection: MembershipRejection = MembershipRejection()
     bundle: bytes = b""
 
 
@@ -108,7 +108,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     bundle_wanted: tuple[int, int] = (0, 0)
     probe_results: tuple[PeerProbeResult, ...] = ()
     hints: tuple[DiscoveredMDNSService, ...] = ()
-    rejected_by: dict[str, Rejection] = msgspec.field(default_factory=dict)
+    rejected_by: dict[str, MembershipRejection] = msgspec.field(default_factory=dict)
     original_address: str = ""
     notify_delegation: AlertDelegationToPrimary | None = None
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
@@ -194,7 +194,7 @@ class NodeState(Subsystem):
     )
     duties: DutyIndex = msgspec.field(default_factory=DutyIndex)
     journal_level: tuple[int, str, int] = (0, "", 0)
-    objections: cache.SingleValueCache[Objections] = msgspec.field(
+    objections: cache.SingleValueCache[InvalidDeployments] = msgspec.field(
         default_factory=cache.SingleValueCache
     )
     _cache: cache.MeshCache = msgspec.field(default_factory=cache.MeshCache)
@@ -456,11 +456,11 @@ class NodeState(Subsystem):
         """Return the primary's message rejecting this node as a member, or "" if there is none."""
         return self.get_membership_rejection().detail
 
-    def get_membership_rejection(self) -> Rejection:
+    def get_membership_rejection(self) -> MembershipRejection:
         if self.is_proven_revoked:
             return self.fence.rejection
         rejections, leader = self.mesh_view.rejected_by, self.get_remote_primary_endpoint()
-        remembered = self.fence.rejection if self.fenced_by else Rejection()
+        remembered = self.fence.rejection if self.fenced_by else MembershipRejection()
         # If the primary is gone, another key holder may have been restored in its place.
         if leader is None or self.mesh_view.is_lost(leader.host):
             remembered = next(iter(rejections.values()), remembered)

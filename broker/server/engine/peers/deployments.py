@@ -152,7 +152,7 @@ def list_watched_members(node: NodeState, now: UnixSeconds) -> list[str]:
     return list(dict.fromkeys((*objected, *node.deployments.list_watched_members(now))))
 
 
-def find_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections:
+def find_objections(node: NodeState, now: UnixSeconds) -> deployments.InvalidDeployments:
     """Compare the reports with the revocations and grants, unless none of them has changed."""
     bundle = node.mesh_view.newest_bundle
     position = (bundle.head.term, bundle.bundle_sequence) if bundle else None
@@ -160,7 +160,7 @@ def find_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections
     return node.objections.get(key, lambda: _read_objections(node, now))
 
 
-def _read_objections(node: NodeState, now: UnixSeconds) -> deployments.Objections:
+def _read_objections(node: NodeState, now: UnixSeconds) -> deployments.InvalidDeployments:
     ledger, bundle = node.ledger, node.mesh_view.newest_bundle
     deployed = node.deployments.list_deployed_serials()
     revoked = set(bundle.revoked_serials if bundle else ())
@@ -175,7 +175,9 @@ def _read_objections(node: NodeState, now: UnixSeconds) -> deployments.Objection
     if node.role == "primary" and deployed:  # a standby may not have copied a new grant yet
         ungranted = deployed.keys() - ledger.list_granted_services()
     members = {key[0] for key, serial in deployed.items() if serial in revoked or key in ungranted}
-    return deployments.Objections(frozenset(revoked), frozenset(ungranted), tuple(sorted(members)))
+    return deployments.InvalidDeployments(
+        frozenset(revoked), frozenset(ungranted), tuple(sorted(members))
+    )
 
 
 def _get_own_digest(node: NodeState) -> str:

@@ -17,7 +17,7 @@ LOCAL_FOLLOWED = "followed:{}"
 """By member ID, the last term in which a former primary replicated from this node."""
 
 
-class Succession(NamedTuple):
+class PrimaryChange(NamedTuple):
     """A promotion. `is_failure` says that `former_id` had its own ledger and did not hand over."""
 
     stamp: LogicalTimestamp
@@ -30,7 +30,7 @@ class Succession(NamedTuple):
         return self.is_failure or self.fact.cause in RECOVERY_CAUSES
 
 
-def list_successions(ledger: Ledger) -> list[Succession]:
+def list_successions(ledger: Ledger) -> list[PrimaryChange]:
     """Return every promotion, oldest first."""
     successions = []
     former_id = ledger.get_first_member_id() or ""
@@ -38,14 +38,14 @@ def list_successions(ledger: Ledger) -> list[Succession]:
         if isinstance(fact, FailoverPromoted):
             is_abrupt = fact.cause == CAUSE_SILENCE or is_forced(fact)
             is_failure = is_abrupt and former_id != fact.member_id and not ledger.is_shared
-            successions.append(Succession(stamp, fact, former_id, is_failure))
+            successions.append(PrimaryChange(stamp, fact, former_id, is_failure))
             former_id = fact.member_id
             if fact.cause == RESTORE_CAUSE:
                 former_id = ledger.find_restored_member_id(stamp.term) or former_id
     return successions
 
 
-def find_succession(ledger: Ledger, term: int) -> Succession | None:
+def find_succession(ledger: Ledger, term: int) -> PrimaryChange | None:
     """Return the promotion that left out any missing row of `term`: usually, the next one."""
     later = [one for one in list_successions(ledger) if one.stamp.term > term]
     if ledger.is_shared:  # the lease may move before a restored database is noticed

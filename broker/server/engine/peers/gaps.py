@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch
-from broker.server.engine.peers.former_primaries import Succession
+from broker.server.engine.peers.former_primaries import PrimaryChange
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import ConflictReviewRow
 from broker.wire.facts import ConflictSide, MergeConflict
@@ -126,12 +126,12 @@ def extend_hint(ledger: Ledger, hint: str) -> str:
     return hint
 
 
-def make_id(succession: Succession) -> str:
+def make_id(succession: PrimaryChange) -> str:
     return hashlib.sha256(f"{GAP_RULE} {succession.stamp.sort_key}".encode()).hexdigest()[:32]
 
 
 def build_record(
-    ledger: Ledger, succession: Succession, evidence: str, head: Head | None
+    ledger: Ledger, succession: PrimaryChange, evidence: str, head: Head | None
 ) -> MergeConflict:
     stamp, fact = succession.stamp, succession.fact
     former = ledger.member(succession.former_id)
@@ -146,14 +146,14 @@ def build_record(
 
 
 def open_once(
-    ledger: Ledger, batch: Batch, succession: Succession, evidence: str, head: Head | None = None
+    ledger: Ledger, batch: Batch, succession: PrimaryChange, evidence: str, head: Head | None = None
 ) -> None:
     """Open the gap before a promotion, unless it is open or was closed."""
     if not ledger.has_review(make_id(succession)):
         batch.append(build_record(ledger, succession, evidence, head), GAP_ACTOR)
 
 
-def _find_start_time(ledger: Ledger, succession: Succession) -> UnixSeconds:
+def _find_start_time(ledger: Ledger, succession: PrimaryChange) -> UnixSeconds:
     """Return the time of the last row before the gap, or 0 if it is unknown."""
     if succession.fact.cause == ROLLBACK_CAUSE:
         return UnixSeconds(0)  # the primary wrote more rows before it noticed

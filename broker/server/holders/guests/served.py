@@ -38,7 +38,7 @@ SUBJECT_LENGTH_MAX = 120
 REMARK_LENGTH_MAX = 600
 
 
-class Observation(NamedTuple):
+class ServedChain(NamedTuple):
     """The journal record for a chain that a target presented, its state, and any remark."""
 
     record: GuestCertificateObserved
@@ -52,7 +52,7 @@ def choose_worst_observation(
     last: GuestProbeRow,
     chains: Sequence[PresentedChain],
     now: UnixSeconds,
-) -> Observation:
+) -> ServedChain:
     """Judge the chains that a target presented, and return the worst.
 
     A device may keep a foreign certificate for clients that insist on another key type, such as its
@@ -77,7 +77,7 @@ def choose_worst_observation(
             remarks.append(f"it also serves a foreign certificate{audience}: {record.subject}")
         else:
             where = f"served{audience}" if audience and state != "served" else ""
-            judged.append(Observation(record, state, where))
+            judged.append(ServedChain(record, state, where))
     # The fingerprint breaks ties, so that the order of the addresses causes no journal row.
     worst = max(judged, key=lambda each: (PROBE_STATES.index(each.state), each.record.fingerprint))
     remark = "; ".join(filter(None, dict.fromkeys((worst.remark, *remarks))))

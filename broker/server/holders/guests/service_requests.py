@@ -15,7 +15,7 @@ from broker.common.display.formatting import short_id
 from broker.common.text import truncate
 from broker.common.units import UnixSeconds
 from broker.server.authority.names import shared_names
-from broker.server.authority.names.shared_names import Sharing
+from broker.server.authority.names.shared_names import SharedName
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.logic.write_limits import RateQuota
@@ -158,7 +158,7 @@ def _check_grantable(
     service: ServiceRequest,
     guest: GuestRow | None,
     missing: tuple[str, ...],
-) -> list[Sharing]:
+) -> list[SharedName]:
     """Refuse what no operator could approve, and return with whom names would be shared."""
     if guest is None:
         params = grants.NewGuestParams(label, missing, service.use, owner=service.member_id)
@@ -182,7 +182,9 @@ def _check_member_may_ask(guests: GuestState, caller: Caller, member: MemberRow)
         )
 
 
-def _build_note(host: str, use: GuestUse, names: tuple[str, ...], sharings: list[Sharing]) -> str:
+def _build_note(
+    host: str, use: GuestUse, names: tuple[str, ...], sharings: list[SharedName]
+) -> str:
     note = f"approving lets the host {host} obtain {use} certificates for these names"
     if domains := [n.removeprefix(WILDCARD_PREFIX) for n in names if n.startswith(WILDCARD_PREFIX)]:
         note += f"; a wildcard covers every host directly under {', '.join(domains)}"
@@ -191,7 +193,7 @@ def _build_note(host: str, use: GuestUse, names: tuple[str, ...], sharings: list
 
 
 def _make_pending_error(
-    request: ApprovalRow | ApprovalRequested, sharings: list[Sharing]
+    request: ApprovalRow | ApprovalRequested, sharings: list[SharedName]
 ) -> errors.ApprovalPendingError:
     names = truncate(", ".join(request.sans), NAMES_TEXT_LENGTH_MAX)
     shared = next((f"; {one.describe()}" for one in sharings if one.needs_consent), "")

@@ -9,7 +9,7 @@ from cryptography.x509.oid import NameOID
 from broker.common.errors import CertificateExpiredError, MeshError
 from broker.common.units import DAY_S, UnixSeconds
 from broker.server.holders.renewal import old_key
-from broker.server.holders.renewal.state import Refusal, RenewalState
+from broker.server.holders.renewal.state import RenewalRefusal, RenewalState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.pki.chain import check_issued_by, parse_der_certificate
 from broker.server.rules.policy import expired_grace
@@ -22,7 +22,9 @@ LASTS_S = DAY_S
 def record(renewal: RenewalState, member: MemberRow, error: MeshError, now: UnixSeconds) -> None:
     """Remember that a host has proved to have a certificate with which it can never renew."""
     if member.state == "active":
-        renewal.refusals[member.member_id] = Refusal(error.detail, member.current_serial, now)
+        renewal.refusals[member.member_id] = RenewalRefusal(
+            error.detail, member.current_serial, now
+        )
 
 
 def find_subject_of_lost_certificate(
@@ -60,7 +62,9 @@ def find(
     return None
 
 
-def _find_current(renewal: RenewalState, member: MemberRow, now: UnixSeconds) -> Refusal | None:
+def _find_current(
+    renewal: RenewalState, member: MemberRow, now: UnixSeconds
+) -> RenewalRefusal | None:
     refusal = renewal.refusals.get(member.member_id)
     if refusal is None:
         return None

@@ -47,7 +47,7 @@ class HookEventCache(msgspec.Struct):
     crl_stat: tuple[int, ...] = ()
 
 
-class Refusal(NamedTuple):
+class RenewalRefusal(NamedTuple):
     """Why and when the CA refused an expired host, whose newest certificate was then `serial`."""
 
     detail: str
@@ -92,7 +92,7 @@ class RenewalState(Subsystem):
     was_primary: bool = False
     outdated: str = ""
     hook_events: HookEventCache = msgspec.field(default_factory=HookEventCache)
-    refusals: dict[str, Refusal] = msgspec.field(default_factory=dict)
+    refusals: dict[str, RenewalRefusal] = msgspec.field(default_factory=dict)
 
     def request_forced_renewal(self) -> None:
         """Have the next renewal worker renew this node's certificate, even if it is not due."""

@@ -50,7 +50,7 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.write_limits import RateQuota
 from broker.server.engine.host_reports.presence import MemberPresence
 from broker.server.engine.node import peer_auth
-from broker.server.engine.node.state import AlertDelegationToPrimary, NodeState, Rejection
+from broker.server.engine.node.state import AlertDelegationToPrimary, MembershipRejection, NodeState
 from broker.server.engine.peers import (
     clone_detection,
     deployments,
@@ -497,7 +497,9 @@ def record_own_membership_rejected(
 ) -> Ack:
     """Record that a CA node rejected this node's heartbeat, until one is accepted again."""
     if request.host in roster.node.get_other_key_holder_endpoints():
-        roster.node.mesh_view.rejected_by[request.host] = Rejection(request.detail, request.reason)
+        roster.node.mesh_view.rejected_by[request.host] = MembershipRejection(
+            request.detail, request.reason
+        )
         if not request.is_revoked:  # the primary would only audit another refusal
             revocation_memory.offer_bundle(roster.node, caller.now_ms)
             batch.publish(RosterSyncRequested())  # no answer announces a new trust bundle

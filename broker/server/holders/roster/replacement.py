@@ -48,7 +48,7 @@ class LostHost(NamedTuple):
     mesh: MeshRow
     member: MemberRow
     deployments: DeploymentTable
-    host_services: Duties
+    duties: Duties
 
 
 def save_steps(node: NodeState, batch: Batch, member_id: str) -> None:

@@ -25,7 +25,7 @@ ROUTINE_S = 600
 """A reboot or the setup of a service takes less than this. `health.grace` overrides it."""
 
 
-class After(NamedTuple):
+class AlertAfter(NamedTuple):
     """Send `problem.raised` once the problem has lasted `delay_s`, and `problem.resolved` later.
 
     Attributes:
@@ -42,19 +42,19 @@ class After(NamedTuple):
     same_subject: bool = False
 
 
-class Covered(NamedTuple):
+class CoveredByEvent(NamedTuple):
     """Send no alert, because the primary sends `event` for the cause."""
 
     event: NoticeEvent
 
 
-class Never(NamedTuple):
+class NoAlert(NamedTuple):
     """Send no alert."""
 
     reason: str
 
 
-class Rule(NamedTuple):
+class ProblemRule(NamedTuple):
     """How to treat one code.
 
     `alert` can name an event. The finding then carries a `Notice` for it, or for a related
@@ -64,7 +64,7 @@ class Rule(NamedTuple):
 
     severity: Severity
     scope: Scope
-    alert: After | Covered | Never | NoticeEvent
+    alert: AlertAfter | CoveredByEvent | NoAlert | NoticeEvent
     command: str
     on_subject: bool = False
 
@@ -74,11 +74,13 @@ class Rule(NamedTuple):
         return Action(command, subject if self.on_subject else "")
 
 
-_BACKUP = After(HOUR_S, "backup")
-_PROCESS = After(group="process")
-_NO_PRIMARY = After(group="primary", unless=(Code.CA_LOCKED, Code.NODE_REMOVED), per_subject=False)
-_RESTORE = After(group="restore")
-_NOT_ENFORCED = After(unless=(Code.MEMBER_OFFLINE, Code.SSH_HOST_SETUP), same_subject=True)
+_BACKUP = AlertAfter(HOUR_S, "backup")
+_PROCESS = AlertAfter(group="process")
+_NO_PRIMARY = AlertAfter(
+    group="primary", unless=(Code.CA_LOCKED, Code.NODE_REMOVED), per_subject=False
+)
+_RESTORE = AlertAfter(group="restore")
+_NOT_ENFORCED = AlertAfter(unless=(Code.MEMBER_OFFLINE, Code.SSH_HOST_SETUP), same_subject=True)
 _RENEWAL_FAULTS = (
     Code.CA_EXPIRED,
     Code.CA_LOCKED,
@@ -101,182 +103,251 @@ _PEER_FAULTS = (
     Code.STANDBY_NOT_READY,
     Code.STANDBY_SILENT,
 )
-_WORKER_ERROR = After(HOUR_S, "process", (*_RENEWAL_FAULTS, *_PEER_FAULTS, Code.LEDGER_UNWRITABLE))
-_OVER_BUDGET = After(DAY_S, unless=_RENEWAL_FAULTS, per_subject=False)
+_WORKER_ERROR = AlertAfter(
+    HOUR_S, "process", (*_RENEWAL_FAULTS, *_PEER_FAULTS, Code.LEDGER_UNWRITABLE)
+)
+_OVER_BUDGET = AlertAfter(DAY_S, unless=_RENEWAL_FAULTS, per_subject=False)
 
-RULES: Mapping[str, Rule] = {
-    Code.APPROVAL_PENDING: Rule("info", "holders", "approval.pending", "certmesh approval list"),
-    Code.AUDIT_WITNESS_MISMATCH: Rule(
-        "error", "mesh", After(per_subject=False), "certmesh audit verify"
+RULES: Mapping[str, ProblemRule] = {
+    Code.APPROVAL_PENDING: ProblemRule(
+        "info", "holders", "approval.pending", "certmesh approval list"
     ),
-    Code.BACKUP_COPY_FAILED: Rule("warning", "mesh", After(HOUR_S), "certmesh backup copies"),
-    Code.BACKUP_FAILED: Rule("warning", "node", _BACKUP, "certmesh backup create"),
-    Code.BACKUP_LACKS_ACTIVE_CA: Rule("warning", "node", _BACKUP, "certmesh backup create"),
-    Code.BACKUP_OVERDUE: Rule("warning", "node", _BACKUP, "certmesh backup create"),
-    Code.BUNDLE_LIST_FILLING: Rule("warning", "mesh", After(), "certmesh cert list --all"),
-    Code.BUNDLE_LIST_INCOMPLETE: Rule("error", "mesh", After(), "certmesh cert list --all"),
-    Code.BUNDLE_NEEDS_BACKUP: Rule("warning", "mesh", After(), "certmesh backup create"),
-    Code.BUNDLE_TOO_LARGE: Rule("warning", "mesh", After(), "certmesh backup create"),
-    Code.CA_CREDENTIAL_UNUSABLE: Rule("warning", "node", After(), "certmesh doctor"),
-    Code.CA_EXPIRED: Rule("error", "holders", "ca.expiring", "certmesh ca show"),
-    Code.CA_EXPIRING: Rule("warning", "holders", "ca.expiring", "certmesh ca show"),
-    Code.CA_KEY_EXPOSED: Rule("error", "mesh", After(per_subject=False), "certmesh review list"),
-    Code.CA_LOCKED: Rule("error", "local", "failover.blocked", "certmesh ca unlock"),
-    Code.CA_ROLLOVER_UNFINISHED: Rule(
-        "warning", "mesh", After(7 * DAY_S), "certmesh ca rollover status"
+    Code.AUDIT_WITNESS_MISMATCH: ProblemRule(
+        "error", "mesh", AlertAfter(per_subject=False), "certmesh audit verify"
     ),
-    Code.CERTIFICATE_DAMAGED: Rule(
-        "warning", "node", After(group="certificate"), "certmesh cert renew"
+    Code.BACKUP_COPY_FAILED: ProblemRule(
+        "warning", "mesh", AlertAfter(HOUR_S), "certmesh backup copies"
     ),
-    Code.CERTIFICATE_EXPIRED: Rule("error", "node", "member.expired", "certmesh doctor"),
-    Code.CERTIFICATE_MISSING: Rule("warning", "node", After(group="certificate"), "certmesh ps"),
-    Code.CERTIFICATE_NOT_DEPLOYED: Rule("warning", "local", "served.mismatch", "certmesh hook log"),
-    Code.CERTIFICATE_NOT_YET_VALID: Rule("error", "node", After(group="clock"), "certmesh doctor"),
-    Code.CERTIFICATE_RENEWAL_FAILING: Rule(
+    Code.BACKUP_FAILED: ProblemRule("warning", "node", _BACKUP, "certmesh backup create"),
+    Code.BACKUP_LACKS_ACTIVE_CA: ProblemRule("warning", "node", _BACKUP, "certmesh backup create"),
+    Code.BACKUP_OVERDUE: ProblemRule("warning", "node", _BACKUP, "certmesh backup create"),
+    Code.BUNDLE_LIST_FILLING: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh cert list --all"
+    ),
+    Code.BUNDLE_LIST_INCOMPLETE: ProblemRule(
+        "error", "mesh", AlertAfter(), "certmesh cert list --all"
+    ),
+    Code.BUNDLE_NEEDS_BACKUP: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh backup create"
+    ),
+    Code.BUNDLE_TOO_LARGE: ProblemRule("warning", "mesh", AlertAfter(), "certmesh backup create"),
+    Code.CA_CREDENTIAL_UNUSABLE: ProblemRule("warning", "node", AlertAfter(), "certmesh doctor"),
+    Code.CA_EXPIRED: ProblemRule("error", "holders", "ca.expiring", "certmesh ca show"),
+    Code.CA_EXPIRING: ProblemRule("warning", "holders", "ca.expiring", "certmesh ca show"),
+    Code.CA_KEY_EXPOSED: ProblemRule(
+        "error", "mesh", AlertAfter(per_subject=False), "certmesh review list"
+    ),
+    Code.CA_LOCKED: ProblemRule("error", "local", "failover.blocked", "certmesh ca unlock"),
+    Code.CA_ROLLOVER_UNFINISHED: ProblemRule(
+        "warning", "mesh", AlertAfter(7 * DAY_S), "certmesh ca rollover status"
+    ),
+    Code.CERTIFICATE_DAMAGED: ProblemRule(
+        "warning", "node", AlertAfter(group="certificate"), "certmesh cert renew"
+    ),
+    Code.CERTIFICATE_EXPIRED: ProblemRule("error", "node", "member.expired", "certmesh doctor"),
+    Code.CERTIFICATE_MISSING: ProblemRule(
+        "warning", "node", AlertAfter(group="certificate"), "certmesh ps"
+    ),
+    Code.CERTIFICATE_NOT_DEPLOYED: ProblemRule(
+        "warning", "local", "served.mismatch", "certmesh hook log"
+    ),
+    Code.CERTIFICATE_NOT_YET_VALID: ProblemRule(
+        "error", "node", AlertAfter(group="clock"), "certmesh doctor"
+    ),
+    Code.CERTIFICATE_RENEWAL_FAILING: ProblemRule(
         "warning", "node", "renewal.failed", "certmesh cert renew"
     ),
-    Code.CERTIFICATE_UNUSABLE: Rule("error", "node", After(group="certificate"), "certmesh doctor"),
-    Code.CHECK_BYPASSED: Rule("error", "node", After(per_subject=False), "certmesh doctor"),
-    Code.CHECK_DOWN: Rule("error", "node", _PROCESS, "certmesh doctor"),
-    Code.CHECK_OUTDATED: Rule("warning", "mesh", _NOT_ENFORCED, "certmesh doctor", on_subject=True),
-    Code.CHECK_UNVERIFIED: Rule(
-        "warning", "node", After(unless=(Code.CHECK_DOWN,), per_subject=False), "certmesh doctor"
+    Code.CERTIFICATE_UNUSABLE: ProblemRule(
+        "error", "node", AlertAfter(group="certificate"), "certmesh doctor"
     ),
-    Code.CLOCK_SKEWED: Rule("warning", "node", After(group="clock"), "certmesh doctor"),
-    Code.CRL_EXPIRING: Rule("warning", "node", "renewal.failed", "certmesh doctor"),
-    Code.CROSS_SIGNATURE_EXPIRED: Rule("error", "holders", "root.expiring", "certmesh ca show"),
-    Code.CROSS_SIGNATURE_EXPIRING: Rule("warning", "holders", "root.expiring", "certmesh ca show"),
-    Code.CROSS_SIGNATURE_PENDING: Rule(
-        "warning", "holders", After(7 * DAY_S), "certmesh ca install FILE"
+    Code.CHECK_BYPASSED: ProblemRule(
+        "error", "node", AlertAfter(per_subject=False), "certmesh doctor"
     ),
-    Code.ENROLLMENT_WRONG_CODES: Rule(
-        "warning", "mesh", After(60), "certmesh enrollment open --reset"
-    ),
-    Code.GUEST_EXPIRED: Rule("warning", "mesh", "guest.expiring", "certmesh device show {subject}"),
-    Code.GUEST_EXPIRING: Rule(
-        "warning", "mesh", "guest.expiring", "certmesh device show {subject}"
-    ),
-    Code.GUEST_NOT_DEPLOYED: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh device probe {subject}"
-    ),
-    Code.INVITE_EXPIRING: Rule("warning", "mesh", After(HOUR_S, "invite"), "certmesh invite list"),
-    Code.INVITE_SPENT: Rule("warning", "mesh", After(HOUR_S, "invite"), "certmesh invite list"),
-    Code.KIT_LACKS_ROOT_KEY: Rule("warning", "mesh", After(DAY_S), "certmesh ca show"),
-    Code.LEDGER_UNWRITABLE: Rule("error", "node", "storage.failed", "certmesh doctor"),
-    Code.LOGIN_PORT_CLOSED: Rule("error", "mesh", After(), "certmesh acme enable"),
-    Code.LOGIN_PROVIDER_UNUSABLE: Rule("warning", "node", After(), "certmesh login show"),
-    Code.LOGIN_RESTORED: Rule("warning", "mesh", After(), "certmesh login show"),
-    Code.MEMBER_CLONED: Rule("error", "mesh", "member.doubled", "certmesh host show {subject}"),
-    Code.MEMBER_EXPIRED: Rule("error", "mesh", "member.expired", "certmesh host show {subject}"),
-    Code.MEMBER_GRACE_NEEDED: Rule(
-        "warning", "mesh", Covered("member.expired"), "certmesh host list"
-    ),
-    Code.MEMBER_NOT_DEPLOYED: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh hook log", on_subject=True
-    ),
-    Code.MEMBER_OFFLINE: Rule("warning", "mesh", After(), "certmesh doctor", on_subject=True),
-    Code.MEMBER_RENEWAL_FAILING: Rule(
-        "warning", "mesh", "renewal.failed", "certmesh host show {subject}"
-    ),
-    Code.MEMBER_RENEWAL_OVERDUE: Rule(
-        "warning", "mesh", "member.expiring", "certmesh host show {subject}"
-    ),
-    Code.MEMBER_UNHEALTHY: Rule("warning", "mesh", After(), "certmesh doctor", on_subject=True),
-    Code.MEMBER_UNKNOWN: Rule("warning", "mesh", After(), "certmesh invite create {subject}"),
-    Code.NODE_CLONED: Rule("error", "local", Covered("member.doubled"), "certmesh doctor"),
-    Code.NODE_REMOVED: Rule(
-        "error", "local", Never("An operator removed the host."), "certmesh join INVITE"
-    ),
-    Code.NOTIFY_ONLY_ON_STANDBY: Rule(
-        "warning", "local", After(), "certmesh config share", on_subject=True
-    ),
-    Code.OCSP_ISOLATED: Rule(
-        "error", "mesh", After(group="ocsp", per_subject=False), "certmesh standby promote"
-    ),
-    Code.OCSP_RECOVERING: Rule(
-        "error", "mesh", After(group="ocsp", per_subject=False), "certmesh host list"
-    ),
-    Code.OUTAGE_AT_RISK: Rule(
-        "warning",
-        "holders",
-        Never("It follows from settings that an operator chose."),
-        "certmesh ca policy show",
-    ),
-    Code.OUTAGE_BUDGET_NOT_MET: Rule(
-        "warning", "holders", _OVER_BUDGET, "certmesh cert list", on_subject=True
-    ),
-    Code.PRIMARY_RESTRICTED: Rule("warning", "node", After(DAY_S), "certmesh standby list"),
-    Code.PRIMARY_SILENT: Rule("error", "local", _NO_PRIMARY, "certmesh standby list"),
-    Code.PRIMARY_UNREACHABLE: Rule("warning", "local", _NO_PRIMARY, "certmesh doctor"),
-    Code.PROCESS_CRASHING: Rule("warning", "node", _PROCESS, "certmesh ps"),
-    Code.PROCESS_DOWN: Rule("warning", "node", _PROCESS, "certmesh ps"),
-    Code.PROCESS_ERROR: Rule("warning", "node", _WORKER_ERROR, "certmesh logs"),
-    Code.PROCESS_UNRESPONSIVE: Rule("warning", "node", _PROCESS, "certmesh ps"),
-    Code.PROCESS_VERSION_MISMATCH: Rule("warning", "node", After(per_subject=False), "certmesh ps"),
-    Code.RESTORE_CHECKING: Rule("warning", "local", _RESTORE, "certmesh standby list"),
-    Code.RESTORE_INCOMPLETE: Rule("warning", "node", _RESTORE, "certmesh host list"),
-    Code.RESTORE_OLD_MACHINE: Rule("warning", "mesh", After(), "certmesh status"),
-    Code.RESTORE_PRIMARY_SILENT: Rule("warning", "local", _RESTORE, "certmesh standby list"),
-    Code.RESTORE_SERVICES_REVOKED: Rule("warning", "mesh", _RESTORE, "certmesh review list"),
-    Code.RESTORE_SUPERSEDED: Rule("warning", "local", _RESTORE, "certmesh standby list"),
-    Code.REVIEW_GAP: Rule("warning", "mesh", After(per_subject=False), "certmesh review list"),
-    Code.REVIEW_MERGE_CONFLICT: Rule(
-        "warning", "mesh", Covered("merge.review"), "certmesh review list"
-    ),
-    Code.REVIEW_RECOVERED_REVOCATIONS: Rule(
-        "warning", "mesh", Covered("revocation.recovered"), "certmesh review list"
-    ),
-    Code.REVIEW_ROLLBACK: Rule(
-        "warning", "mesh", Covered("failover.promoted"), "certmesh review list"
-    ),
-    Code.REVOCATION_UNENFORCED: Rule(
+    Code.CHECK_DOWN: ProblemRule("error", "node", _PROCESS, "certmesh doctor"),
+    Code.CHECK_OUTDATED: ProblemRule(
         "warning", "mesh", _NOT_ENFORCED, "certmesh doctor", on_subject=True
     ),
-    Code.SERVICE_EXPIRED: Rule(
-        "error", "mesh", "member.expired", "certmesh cert list", on_subject=True
-    ),
-    Code.SERVICE_FAILED: Rule(
-        "warning", "mesh", "hook.failed", "certmesh cert list", on_subject=True
-    ),
-    Code.SERVICE_PASSES_FOR_NODE: Rule(
-        "warning", "mesh", After(), "certmesh version", on_subject=True
-    ),
-    Code.SERVICE_REVOKED: Rule(
-        "error", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
-    ),
-    Code.SERVICE_STALE: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
-    ),
-    Code.SERVICE_WAITING: Rule(
-        "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
-    ),
-    Code.SETTINGS_INVALID: Rule("warning", "node", After(), "certmesh config validate"),
-    Code.SSH_CA_REVOKED: Rule(
+    Code.CHECK_UNVERIFIED: ProblemRule(
         "warning",
-        "mesh",
-        Never("An operator revoked the CA."),
-        "certmesh ca rollover start",
+        "node",
+        AlertAfter(unless=(Code.CHECK_DOWN,), per_subject=False),
+        "certmesh doctor",
     ),
-    Code.SSH_HOST_SETUP: Rule("warning", "mesh", "ssh.failing", "certmesh doctor", on_subject=True),
-    Code.SSH_USER_EXPIRING: Rule("warning", "mesh", "ssh.expiring", "certmesh cert list --all"),
-    Code.STANDBY_CLONED: Rule("error", "mesh", "member.doubled", "certmesh standby list"),
-    Code.STANDBY_INCOMPLETE: Rule(
+    Code.CLOCK_SKEWED: ProblemRule("warning", "node", AlertAfter(group="clock"), "certmesh doctor"),
+    Code.CRL_EXPIRING: ProblemRule("warning", "node", "renewal.failed", "certmesh doctor"),
+    Code.CROSS_SIGNATURE_EXPIRED: ProblemRule(
+        "error", "holders", "root.expiring", "certmesh ca show"
+    ),
+    Code.CROSS_SIGNATURE_EXPIRING: ProblemRule(
+        "warning", "holders", "root.expiring", "certmesh ca show"
+    ),
+    Code.CROSS_SIGNATURE_PENDING: ProblemRule(
+        "warning", "holders", AlertAfter(7 * DAY_S), "certmesh ca install FILE"
+    ),
+    Code.ENROLLMENT_WRONG_CODES: ProblemRule(
+        "warning", "mesh", AlertAfter(60), "certmesh enrollment open --reset"
+    ),
+    Code.GUEST_EXPIRED: ProblemRule(
+        "warning", "mesh", "guest.expiring", "certmesh device show {subject}"
+    ),
+    Code.GUEST_EXPIRING: ProblemRule(
+        "warning", "mesh", "guest.expiring", "certmesh device show {subject}"
+    ),
+    Code.GUEST_NOT_DEPLOYED: ProblemRule(
+        "warning", "mesh", "served.mismatch", "certmesh device probe {subject}"
+    ),
+    Code.INVITE_EXPIRING: ProblemRule(
+        "warning", "mesh", AlertAfter(HOUR_S, "invite"), "certmesh invite list"
+    ),
+    Code.INVITE_SPENT: ProblemRule(
+        "warning", "mesh", AlertAfter(HOUR_S, "invite"), "certmesh invite list"
+    ),
+    Code.KIT_LACKS_ROOT_KEY: ProblemRule("warning", "mesh", AlertAfter(DAY_S), "certmesh ca show"),
+    Code.LEDGER_UNWRITABLE: ProblemRule("error", "node", "storage.failed", "certmesh doctor"),
+    Code.LOGIN_PORT_CLOSED: ProblemRule("error", "mesh", AlertAfter(), "certmesh acme enable"),
+    Code.LOGIN_PROVIDER_UNUSABLE: ProblemRule(
+        "warning", "node", AlertAfter(), "certmesh login show"
+    ),
+    Code.LOGIN_RESTORED: ProblemRule("warning", "mesh", AlertAfter(), "certmesh login show"),
+    Code.MEMBER_CLONED: ProblemRule(
+        "error", "mesh", "member.doubled", "certmesh host show {subject}"
+    ),
+    Code.MEMBER_EXPIRED: ProblemRule(
+        "error", "mesh", "member.expired", "certmesh host show {subject}"
+    ),
+    Code.MEMBER_GRACE_NEEDED: ProblemRule(
+        "warning", "mesh", CoveredByEvent("member.expired"), "certmesh host list"
+    ),
+    Code.MEMBER_NOT_DEPLOYED: ProblemRule(
+        "warning", "mesh", "served.mismatch", "certmesh hook log", on_subject=True
+    ),
+    Code.MEMBER_OFFLINE: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh doctor", on_subject=True
+    ),
+    Code.MEMBER_RENEWAL_FAILING: ProblemRule(
+        "warning", "mesh", "renewal.failed", "certmesh host show {subject}"
+    ),
+    Code.MEMBER_RENEWAL_OVERDUE: ProblemRule(
+        "warning", "mesh", "member.expiring", "certmesh host show {subject}"
+    ),
+    Code.MEMBER_UNHEALTHY: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh doctor", on_subject=True
+    ),
+    Code.MEMBER_UNKNOWN: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh invite create {subject}"
+    ),
+    Code.NODE_CLONED: ProblemRule(
+        "error", "local", CoveredByEvent("member.doubled"), "certmesh doctor"
+    ),
+    Code.NODE_REMOVED: ProblemRule(
+        "error", "local", NoAlert("An operator removed the host."), "certmesh join INVITE"
+    ),
+    Code.NOTIFY_ONLY_ON_STANDBY: ProblemRule(
+        "warning", "local", AlertAfter(), "certmesh config share", on_subject=True
+    ),
+    Code.OCSP_ISOLATED: ProblemRule(
+        "error", "mesh", AlertAfter(group="ocsp", per_subject=False), "certmesh standby promote"
+    ),
+    Code.OCSP_RECOVERING: ProblemRule(
+        "error", "mesh", AlertAfter(group="ocsp", per_subject=False), "certmesh host list"
+    ),
+    Code.OUTAGE_AT_RISK: ProblemRule(
         "warning",
         "holders",
-        After(HOUR_S, unless=(Code.STANDBY_NOT_READY,), same_subject=True),
+        NoAlert("It follows from settings that an operator chose."),
+        "certmesh ca policy show",
+    ),
+    Code.OUTAGE_BUDGET_NOT_MET: ProblemRule(
+        "warning", "holders", _OVER_BUDGET, "certmesh cert list", on_subject=True
+    ),
+    Code.PRIMARY_RESTRICTED: ProblemRule(
+        "warning", "node", AlertAfter(DAY_S), "certmesh standby list"
+    ),
+    Code.PRIMARY_SILENT: ProblemRule("error", "local", _NO_PRIMARY, "certmesh standby list"),
+    Code.PRIMARY_UNREACHABLE: ProblemRule("warning", "local", _NO_PRIMARY, "certmesh doctor"),
+    Code.PROCESS_CRASHING: ProblemRule("warning", "node", _PROCESS, "certmesh ps"),
+    Code.PROCESS_DOWN: ProblemRule("warning", "node", _PROCESS, "certmesh ps"),
+    Code.PROCESS_ERROR: ProblemRule("warning", "node", _WORKER_ERROR, "certmesh logs"),
+    Code.PROCESS_UNRESPONSIVE: ProblemRule("warning", "node", _PROCESS, "certmesh ps"),
+    Code.PROCESS_VERSION_MISMATCH: ProblemRule(
+        "warning", "node", AlertAfter(per_subject=False), "certmesh ps"
+    ),
+    Code.RESTORE_CHECKING: ProblemRule("warning", "local", _RESTORE, "certmesh standby list"),
+    Code.RESTORE_INCOMPLETE: ProblemRule("warning", "node", _RESTORE, "certmesh host list"),
+    Code.RESTORE_OLD_MACHINE: ProblemRule("warning", "mesh", AlertAfter(), "certmesh status"),
+    Code.RESTORE_PRIMARY_SILENT: ProblemRule("warning", "local", _RESTORE, "certmesh standby list"),
+    Code.RESTORE_SERVICES_REVOKED: ProblemRule("warning", "mesh", _RESTORE, "certmesh review list"),
+    Code.RESTORE_SUPERSEDED: ProblemRule("warning", "local", _RESTORE, "certmesh standby list"),
+    Code.REVIEW_GAP: ProblemRule(
+        "warning", "mesh", AlertAfter(per_subject=False), "certmesh review list"
+    ),
+    Code.REVIEW_MERGE_CONFLICT: ProblemRule(
+        "warning", "mesh", CoveredByEvent("merge.review"), "certmesh review list"
+    ),
+    Code.REVIEW_RECOVERED_REVOCATIONS: ProblemRule(
+        "warning", "mesh", CoveredByEvent("revocation.recovered"), "certmesh review list"
+    ),
+    Code.REVIEW_ROLLBACK: ProblemRule(
+        "warning", "mesh", CoveredByEvent("failover.promoted"), "certmesh review list"
+    ),
+    Code.REVOCATION_UNENFORCED: ProblemRule(
+        "warning", "mesh", _NOT_ENFORCED, "certmesh doctor", on_subject=True
+    ),
+    Code.SERVICE_EXPIRED: ProblemRule(
+        "error", "mesh", "member.expired", "certmesh cert list", on_subject=True
+    ),
+    Code.SERVICE_FAILED: ProblemRule(
+        "warning", "mesh", "hook.failed", "certmesh cert list", on_subject=True
+    ),
+    Code.SERVICE_PASSES_FOR_NODE: ProblemRule(
+        "warning", "mesh", AlertAfter(), "certmesh version", on_subject=True
+    ),
+    Code.SERVICE_REVOKED: ProblemRule(
+        "error", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
+    ),
+    Code.SERVICE_STALE: ProblemRule(
+        "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
+    ),
+    Code.SERVICE_WAITING: ProblemRule(
+        "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
+    ),
+    Code.SETTINGS_INVALID: ProblemRule("warning", "node", AlertAfter(), "certmesh config validate"),
+    Code.SSH_CA_REVOKED: ProblemRule(
+        "warning",
+        "mesh",
+        NoAlert("An operator revoked the CA."),
+        "certmesh ca rollover start",
+    ),
+    Code.SSH_HOST_SETUP: ProblemRule(
+        "warning", "mesh", "ssh.failing", "certmesh doctor", on_subject=True
+    ),
+    Code.SSH_USER_EXPIRING: ProblemRule(
+        "warning", "mesh", "ssh.expiring", "certmesh cert list --all"
+    ),
+    Code.STANDBY_CLONED: ProblemRule("error", "mesh", "member.doubled", "certmesh standby list"),
+    Code.STANDBY_INCOMPLETE: ProblemRule(
+        "warning",
+        "holders",
+        AlertAfter(HOUR_S, unless=(Code.STANDBY_NOT_READY,), same_subject=True),
         "certmesh standby list",
     ),
-    Code.STANDBY_LAGGING: Rule(
-        "warning", "local", Covered("redundancy.lost"), "certmesh standby sync"
+    Code.STANDBY_LAGGING: ProblemRule(
+        "warning", "local", CoveredByEvent("redundancy.lost"), "certmesh standby sync"
     ),
-    Code.STANDBY_NOT_READY: Rule("warning", "holders", "redundancy.lost", "certmesh standby list"),
-    Code.STANDBY_SILENT: Rule(
-        "warning", "local", Covered("standby.unreachable"), "certmesh status", on_subject=True
+    Code.STANDBY_NOT_READY: ProblemRule(
+        "warning", "holders", "redundancy.lost", "certmesh standby list"
     ),
-    Code.STATUS_TRUNCATED: Rule(
+    Code.STANDBY_SILENT: ProblemRule(
+        "warning",
+        "local",
+        CoveredByEvent("standby.unreachable"),
+        "certmesh status",
+        on_subject=True,
+    ),
+    Code.STATUS_TRUNCATED: ProblemRule(
         "info",
         "local",
-        Never("The omitted problems have their own alerts."),
+        NoAlert("The omitted problems have their own alerts."),
         "certmesh host list",
     ),
 }
@@ -390,9 +461,9 @@ COMMAND_WARNINGS = frozenset(
 )
 """Only a command prints these, to the person who runs it, so they need no alert."""
 
-_UNKNOWN = Rule("warning", "node", After(), "certmesh status")
+_UNKNOWN = ProblemRule("warning", "node", AlertAfter(), "certmesh status")
 
 
-def get_rule(code: str) -> Rule:
+def get_rule(code: str) -> ProblemRule:
     """Return a code's rule. A code without one, as from a newer release, still alerts."""
     return RULES.get(code, _UNKNOWN)

@@ -1,7 +1,7 @@
 """The one list of problems that status, the dashboard, doctor, metrics and alerts present.
 
 Key holders exchange their findings in probe replies, so they list the same problems. A standby
-that lacks the primary's findings says so in `Verdict.scope`. Only the latest probe counts, and a
+that lacks the primary's findings says so in `scope`. Only the latest probe counts, and a
 node passes on only findings that are fresh and its own, so an old list cannot circulate.
 """
 
@@ -30,7 +30,7 @@ ERROR_LOG_INTERVAL_MS = 600_000
 _RANKS = {"error": 0, "warning": 1, "info": 2}
 
 
-class Verdict(NamedTuple):
+class HealthVerdict(NamedTuple):
     """All problems, most severe first, and the observations that views show beside them.
 
     `sources` are the other key holders whose findings are included. `notices` are the alerts that
@@ -50,7 +50,7 @@ class Verdict(NamedTuple):
     effects: tuple[HealthProblem, ...] = ()
 
 
-def assess(health: HealthState, at: Moment) -> Verdict:
+def assess(health: HealthState, at: Moment) -> HealthVerdict:
     """Return the current verdict.
 
     Raises:
@@ -71,7 +71,7 @@ def assess(health: HealthState, at: Moment) -> Verdict:
     scope: HealthScope = "mesh" if knows_mesh else "node"
     detailed = [problem for problem in found if isinstance(problem, Finding)]
     effects = [effect for problem in detailed for effect in problem.effects]
-    return Verdict(
+    return HealthVerdict(
         _sort(problems),
         scope,
         frozenset(received),
@@ -103,11 +103,11 @@ def _merge(
     return problems
 
 
-def assess_without_ledger(health: HealthState, at: Moment, failure: StorageError) -> Verdict:
-    return Verdict(_record(health, findings.collect_without_ledger(health, at, failure), at))
+def assess_without_ledger(health: HealthState, at: Moment, failure: StorageError) -> HealthVerdict:
+    return HealthVerdict(_record(health, findings.collect_without_ledger(health, at, failure), at))
 
 
-def assess_if_due(health: HealthState, at: Moment) -> Verdict | None:
+def assess_if_due(health: HealthState, at: Moment) -> HealthVerdict | None:
     """Assess periodically, so that problems are timed and shared even if nobody asks."""
     inputs = _get_own_inputs(health)
     is_due = at.now_ms >= health.next_assessment_ms or inputs != health.own_inputs

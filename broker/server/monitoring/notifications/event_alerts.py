@@ -15,7 +15,7 @@ from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.notifications import AlertRow
 from broker.server.monitoring.health import recovery, roles, service_grace, services
 from broker.server.monitoring.health.finding import DEVICE_PREFIX, Notice
-from broker.server.monitoring.health.verdict import Verdict
+from broker.server.monitoring.health.verdict import HealthVerdict
 from broker.server.monitoring.notifications import deduplication, outbox
 from broker.server.monitoring.notifications.logic.alerts import (
     ALERTS_PER_EVENT_MAX,
@@ -39,7 +39,9 @@ _LOG_EVENTS = {
 Key = tuple[NoticeEvent, str]
 
 
-def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at: Moment) -> None:
+def update(
+    notifications: NotificationState, batch: Batch, verdict: HealthVerdict, at: Moment
+) -> None:
     """Make the stored alerts match the verdict."""
     is_mine = partial(deduplication.is_tracked_here, notifications, at.now_ms)
     rows = notifications.ledger.list_alerts(recovery.EVENTS)

@@ -40,7 +40,7 @@ SUBJECT = alerts.format_problem_subject("", "primary", "", is_own=True)
 """The same as in the alert that a host sends to its own targets."""
 
 
-class Memory(msgspec.Struct, frozen=True):
+class SavedOutage(msgspec.Struct, frozen=True):
     """What a reporter remembers across restarts.
 
     Attributes:
@@ -93,11 +93,11 @@ def update(notifications: NotificationState, batch: Batch, at: Moment) -> None:
     watch.offer = None
     before = memory = _load(notifications)
     if lent_targets.get(sharing) is None:
-        memory = Memory(before.known)
+        memory = SavedOutage(before.known)
     elif watch.has_answer or is_rejected:
         _announce_recovery(notifications, batch, memory, at)
         kinds = lent_targets.get_settings(sharing).configured_target_names
-        memory = Memory(tuple(sorted({*memory.known, *kinds})), node.addresses)
+        memory = SavedOutage(tuple(sorted({*memory.known, *kinds})), node.addresses)
     elif not memory.notice_id and not watch.is_withdrawn:
         memory = _report_if_due(notifications, batch, memory, at)
     if memory != before:
@@ -109,9 +109,9 @@ def update(notifications: NotificationState, batch: Batch, at: Moment) -> None:
         batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)
 
 
-def _load(notifications: NotificationState) -> Memory:
+def _load(notifications: NotificationState) -> SavedOutage:
     raw = notifications.ledger.get_local_value(LOCAL_KEY)
-    return msgspec.msgpack.decode(raw, type=Memory) if raw else Memory()
+    return msgspec.msgpack.decode(raw, type=SavedOutage) if raw else SavedOutage()
 
 
 def _store(notifications: NotificationState, offer: TargetOffer | None, at: Moment) -> None:
@@ -140,8 +140,8 @@ def _delete_if_withdrawn(
 
 
 def _report_if_due(
-    notifications: NotificationState, batch: Batch, memory: Memory, at: Moment
-) -> Memory:
+    notifications: NotificationState, batch: Batch, memory: SavedOutage, at: Moment
+) -> SavedOutage:
     node, watch = notifications.node, notifications.watch
     primary = node.get_remote_primary_endpoint()
     if watch.silent_since_ms is None or primary is None or not node.mesh_view.is_lost(primary.host):
@@ -165,7 +165,7 @@ def _report_if_due(
     return replace(memory, notice_id=notice.notice_id, primary=primary.host)
 
 
-def _can_judge(notifications: NotificationState, memory: Memory, at: Moment) -> bool:
+def _can_judge(notifications: NotificationState, memory: SavedOutage, at: Moment) -> bool:
     node, own = notifications.node, notifications.node.own_certificate
     if notifications.settings.health.often_off or at.now >= (own.not_after or 0):
         return False
@@ -193,7 +193,7 @@ def _describe_first_step(notifications: NotificationState) -> str:
 
 
 def _announce_recovery(
-    notifications: NotificationState, batch: Batch, memory: Memory, at: Moment
+    notifications: NotificationState, batch: Batch, memory: SavedOutage, at: Moment
 ) -> None:
     """Tell the targets that got the alert. The others never do: this host may have been cut off."""
     if not memory.notice_id:

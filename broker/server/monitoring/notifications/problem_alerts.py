@@ -18,8 +18,8 @@ from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.notifications import AlertRow
 from broker.server.monitoring.health import hosts
-from broker.server.monitoring.health.rules import ROUTINE_S, After, get_rule
-from broker.server.monitoring.health.verdict import Verdict
+from broker.server.monitoring.health.rules import ROUTINE_S, AlertAfter, get_rule
+from broker.server.monitoring.health.verdict import HealthVerdict
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import NotificationState
@@ -31,7 +31,9 @@ RESOLVED: NoticeEvent = "problem.resolved"
 TAKEOVER_GRACES = 4
 
 
-def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at: Moment) -> None:
+def update(
+    notifications: NotificationState, batch: Batch, verdict: HealthVerdict, at: Moment
+) -> None:
     """Make the stored alerts match the verdict. A problem must also stay away for a while."""
     node, cursor = notifications.node, notifications.cursor
     problems = (*verdict.problems, *verdict.effects)
@@ -70,7 +72,7 @@ def update(notifications: NotificationState, batch: Batch, verdict: Verdict, at:
 
 
 def _find_gone(
-    node: NodeState, unlisted: Sequence[AlertRow], verdict: Verdict, at: Moment
+    node: NodeState, unlisted: Sequence[AlertRow], verdict: HealthVerdict, at: Moment
 ) -> set[str]:
     """Return the subjects of the alerts whose problems are known to be over."""
     if not unlisted:
@@ -121,7 +123,7 @@ def _is_sender(node: NodeState, about: str) -> bool:
 def _get_subject(node: NodeState, problem: HealthProblem) -> str:
     """Return the subject of a problem's alert, or "" if its rule names none of this kind."""
     rule = get_rule(problem.code)
-    if not isinstance(rule.alert, After):
+    if not isinstance(rule.alert, AlertAfter):
         return ""
     is_own = rule.scope == "local" or (rule.scope == "node" and node.role == "member")
     is_of_node = rule.scope in {"node", "local"}
@@ -142,7 +144,7 @@ def _is_due(
     problem: HealthProblem, lasted_ms: int, listed: Sequence[HealthProblem], settings: Settings
 ) -> bool:
     alert = get_rule(problem.code).alert
-    assert isinstance(alert, After)
+    assert isinstance(alert, AlertAfter)
     delay_ms = settings.health.grace.ms if alert.delay_s == ROUTINE_S else alert.delay_s * 1000
     if alert.group == "primary":  # a takeover has its own alert
         delay_ms = max(delay_ms, TAKEOVER_GRACES * settings.failover.grace.ms)

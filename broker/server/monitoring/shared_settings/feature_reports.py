@@ -103,7 +103,7 @@ def _advise(sharing: SharingState, problem: str, action: str) -> Finding:
     return problem, f"on {sharing.node.host}: {action}"
 
 
-def _digest_values(sharing: SharingState, feature: shared.Feature) -> dict[str, str]:
+def _digest_values(sharing: SharingState, feature: shared.SharedFeature) -> dict[str, str]:
     digests = {}
     for key in feature.keys:
         value = shared.get_value(sharing.settings, key)
@@ -117,7 +117,7 @@ def _digest_values(sharing: SharingState, feature: shared.Feature) -> dict[str, 
     return digests
 
 
-def _check_settings(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+def _check_settings(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
     """Return why the feature's shared settings are not in effect."""
     if feature.name in sharing.sealed and sharing.authority.keys.opened is None:
         return _advise(
@@ -140,7 +140,7 @@ def _check_settings(sharing: SharingState, feature: shared.Feature) -> Finding |
     return None
 
 
-def _check_errors(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+def _check_errors(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
     """Return a failure that this node has seen."""
     if feature.name == "backup" and (failure := sharing.backups.progress.failure):
         return _advise(sharing, f"its last backup failed: {failure}", "certmesh backup create")
@@ -154,7 +154,7 @@ def _check_errors(sharing: SharingState, feature: shared.Feature) -> Finding | N
     return _check_ca_name(sharing, feature) or _check_certificate(sharing, feature)
 
 
-def _check_certificate(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+def _check_certificate(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
     name = _get_ca_name(sharing, feature)
     if not name or certificate_has_name(sharing.node, name) is not False:
         return None
@@ -162,7 +162,7 @@ def _check_certificate(sharing: SharingState, feature: shared.Feature) -> Findin
     return problem, f"it should renew within a minute; if not, {hint}"
 
 
-def _check_started(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+def _check_started(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
     """Return what has not started, which is normal for a few seconds after a change."""
     if not feature.programs or feature.name == "notify":  # each target reports the process
         return None
@@ -176,12 +176,12 @@ def _check_started(sharing: SharingState, feature: shared.Feature) -> Finding | 
     return None
 
 
-def _get_port(sharing: SharingState, feature: shared.Feature) -> int:
+def _get_port(sharing: SharingState, feature: shared.SharedFeature) -> int:
     address = shared.get_value(sharing.settings, feature.listener) if feature.listener else ""
     return split_host_and_port(address)[1]
 
 
-def _get_ca_name(sharing: SharingState, feature: shared.Feature) -> str:
+def _get_ca_name(sharing: SharingState, feature: shared.SharedFeature) -> str:
     """Return the name by which a feature's clients connect to the key holders, or ""."""
     is_proxied = feature.name == "acme" and sharing.settings.acme.url
     if not feature.uses_ca_name or is_proxied or not feature.is_on(sharing.settings):
@@ -195,7 +195,7 @@ def _get_crl_host(sharing: SharingState) -> str:
     return (urlsplit(mesh.policy.crl_url).hostname or "") if mesh and mesh.policy.crl_url else ""
 
 
-def _check_ca_name(sharing: SharingState, feature: shared.Feature) -> Finding | None:
+def _check_ca_name(sharing: SharingState, feature: shared.SharedFeature) -> Finding | None:
     """Report a name that omits this node. One that is not in DNS leads to no primary either."""
     name = _get_ca_name(sharing, feature) if sharing.addresses else ""
     if not sharing.addresses.get(name) or _leads_to(sharing, name, sharing.node.addresses):

@@ -24,7 +24,7 @@ from broker.server.engine.node import peer_auth
 from broker.server.engine.peers import held_copies, host_services, presence, standby_levels
 from broker.server.ledger.rows import MemberRow
 from broker.server.monitoring.shared_settings import apply, store
-from broker.server.monitoring.shared_settings.state import Candidate, SharingState
+from broker.server.monitoring.shared_settings.state import ReporterCandidate, SharingState
 from broker.wire import reporters as wire
 from broker.wire.facts import AlertTargetsLent, ReportersSet
 from broker.wire.ids import Service
@@ -46,7 +46,7 @@ def answer_heartbeat(
     """On the active primary, return the targets that a member should hold, or None for none."""
     status, before = beat.reporter, sharing.candidates.get(member.member_id)
     is_able = status is not None and not status.often_off and not beat.timer_s
-    sharing.candidates[member.member_id] = Candidate(
+    sharing.candidates[member.member_id] = ReporterCandidate(
         before.since if before else now, now, is_able, status.digest if status else ""
     )
     if status is None:

@@ -102,7 +102,7 @@ def compare(
 
 
 def _list_differing_keys(
-    feature: shared.Feature, wanted: FeatureReport, found: FeatureReport
+    feature: shared.SharedFeature, wanted: FeatureReport, found: FeatureReport
 ) -> list[str]:
     if found.is_on:
         return [key for key, digest in wanted.digests.items() if found.digests.get(key) != digest]
@@ -111,7 +111,7 @@ def _list_differing_keys(
 
 
 def _find_override(
-    feature: shared.Feature, keys: Sequence[str], standby: str, found: FeatureReport
+    feature: shared.SharedFeature, keys: Sequence[str], standby: str, found: FeatureReport
 ) -> FailoverGap | None:
     """Return a gap if the standby has its own value for one of the differing `keys`."""
     own = [key for key in keys if key in found.own]

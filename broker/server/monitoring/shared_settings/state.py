@@ -17,7 +17,7 @@ from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.monitoring.shared_settings.store import LocalCopy
 
 
-class Candidate(NamedTuple):
+class ReporterCandidate(NamedTuple):
     """A member that has sent heartbeats from `since` to `until`, and holds the targets `digest`."""
 
     since: int
@@ -68,7 +68,7 @@ class SharingState(Subsystem):
     restarted: set[str] = msgspec.field(default_factory=set)
     addresses: dict[str, frozenset[str]] = msgspec.field(default_factory=dict)
     resolve_at_ms: int = 0
-    candidates: dict[str, Candidate] = msgspec.field(default_factory=dict)
+    candidates: dict[str, ReporterCandidate] = msgspec.field(default_factory=dict)
     next_choice_ms: int = 0
     lent_settings: tuple[str, NotifySettings] = ("", NotifySettings())
     use_settings: Callable[[Settings], None] = lambda _settings: None

@@ -226,7 +226,7 @@ def _collect_ssh_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Metr
                 yield make_metric_sample(metric, at, usage, holder)
 
 
-def _collect_problem_metrics(health: verdict.Verdict) -> Iterator[MetricSample]:
+def _collect_problem_metrics(health: verdict.HealthVerdict) -> Iterator[MetricSample]:
     for severity in get_args(Severity):
         count = sum(problem.severity == severity for problem in health.problems)
         yield make_metric_sample(Metric.PROBLEMS, count, severity)
@@ -235,7 +235,7 @@ def _collect_problem_metrics(health: verdict.Verdict) -> Iterator[MetricSample]:
         yield make_metric_sample(Metric.PROBLEM_SINCE_TIMESTAMP_SECONDS, since or 0, *labels)
 
 
-def _collect_deployment_metrics(health: verdict.Verdict) -> Iterator[MetricSample]:
+def _collect_deployment_metrics(health: verdict.HealthVerdict) -> Iterator[MetricSample]:
     entries = health.deployments
     yield make_metric_sample(Metric.DEPLOYMENTS_FAILING, sum(bool(e.problem) for e in entries))
     for entry in entries:
@@ -265,7 +265,7 @@ def collect_mesh_metrics(
 
 
 def collect_outage_tolerance(
-    status: StatusState, health: verdict.Verdict, now: UnixSeconds
+    status: StatusState, health: verdict.HealthVerdict, now: UnixSeconds
 ) -> Iterator[MetricSample]:
     """Yield the time until which the members keep working without the CA."""
     if status.node.role == "primary" and health.outage is not None:

@@ -15,7 +15,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import ALL_SERVICES, handler
 from broker.server.engine.node.peer_auth import get_mesh_domain, get_primary_endpoint
-from broker.server.engine.node.state import Rejection
+from broker.server.engine.node.state import MembershipRejection
 from broker.server.engine.processes.logic.liveness import RegisteredWorker
 from broker.server.holders.renewal.deployed_certificates import list_certificates_in_use
 from broker.server.holders.renewal.due_renewals import get_renew_at_lifetime_fraction
@@ -45,7 +45,7 @@ class VolatileNodeState(NamedTuple):
     powers: str
     lagging: bool
     storage: str
-    put_out: Rejection
+    put_out: MembershipRejection
     held: str
 
 

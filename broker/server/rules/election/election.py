@@ -570,7 +570,7 @@ class Election:
             return "its certificate has expired, and another key holder is running"
         return self._judge_silence(inputs, now_ms).blocker
 
-    def _judge_silence(self, inputs: ElectionInputs, now_ms: Millis) -> verdict.Verdict:
+    def _judge_silence(self, inputs: ElectionInputs, now_ms: Millis) -> verdict.TakeoverVerdict:
         witnesses = self._find_nodes_heard_since_outage(now_ms)
         others_away = self._are_others_away(self.host)
         return verdict.judge(self.config, inputs, witnesses, others_away=others_away)

@@ -12,7 +12,7 @@ WITNESSES_LISTED_MAX = 8
 ISOLATED = "isolated: no contact with any other host for a full grace period"
 
 
-class Verdict(NamedTuple):
+class TakeoverVerdict(NamedTuple):
     """How the standby takes over. `blocker` says why it waits for an operator instead."""
 
     mode: TakeoverMode
@@ -21,7 +21,7 @@ class Verdict(NamedTuple):
 
 def judge(
     config: ElectionConfig, inputs: ElectionInputs, witnesses: Collection[str], *, others_away: bool
-) -> Verdict:
+) -> TakeoverVerdict:
     """Judge the primary's silence.
 
     `witnesses` are the nodes that contact the standby after the primary stopped responding, which
@@ -30,16 +30,16 @@ def judge(
     other hosts count as switched off, so the rules of a two-node mesh apply.
     """
     if config.mode == "manual":
-        return Verdict("manual", "failover.mode is manual")
+        return TakeoverVerdict("manual", "failover.mode is manual")
     if inputs.others > 1:
         shortage = _explain_missing_witnesses(config, inputs, witnesses)
         if not shortage:
-            return Verdict("automatic")
+            return TakeoverVerdict("automatic")
         if not others_away:
-            return Verdict("unwitnessed", shortage)
+            return TakeoverVerdict("unwitnessed", shortage)
     if config.lone_pair == "wait":
-        return Verdict("manual", "lone pair")
-    return Verdict("caretaker" if config.lone_pair == "caretaker" else "automatic")
+        return TakeoverVerdict("manual", "lone pair")
+    return TakeoverVerdict("caretaker" if config.lone_pair == "caretaker" else "automatic")
 
 
 def _explain_missing_witnesses(

@@ -28,7 +28,7 @@ from broker.cli.doctor.clock import ClockStatus
 from broker.cli.doctor.disk import FileSystemUsage
 from broker.cli.doctor.processes import NodeProcessStatus
 from broker.cli.node.certificates import LeafSummary
-from broker.cli.truststore.base import Finding as Held
+from broker.cli.truststore.base import RootTrustState as Held
 from broker.common.settings.advertised_addresses import choose_advertised_addresses
 from broker.common.settings.loading import parse_settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState

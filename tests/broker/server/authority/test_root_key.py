@@ -67,7 +67,7 @@ def remind(node: InProcessNode) -> str:
     return node.ask(Service.CONSOLE, GetStatus(), StatusView).root_key_note
 
 
-def find_copies(node: InProcessNode) -> root_key.Copies:
+def find_copies(node: InProcessNode) -> root_key.RootKeyCopies:
     return root_key.find_copies(node.broker.subsystems.authority, get_stored_ca(node))
 
 

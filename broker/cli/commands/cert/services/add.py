@@ -61,7 +61,7 @@ _REQUIRED_WITH = (
 )
 
 
-class Request(NamedTuple):
+class ServiceChange(NamedTuple):
     """What `cert add` or `cert edit` asks for, besides the configuration.
 
     Attributes:
@@ -232,11 +232,14 @@ def add(
         config, previous, before, read_sites(service.path) or (), removed
     )
     service_changes.confirm_omissions(ctx, config, previous if previous and before else config)
-    return apply(ctx, service, config, Request(removed, share, preset, container))
+    return apply(ctx, service, config, ServiceChange(removed, share, preset, container))
 
 
 def apply(
-    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig, request: Request
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    request: ServiceChange,
 ) -> int:
     """Obtain the names, set up this host, deploy, and print the result. Return the exit status."""
     previous, before = service.read_config(), service.read_leaf()
@@ -329,7 +332,7 @@ def _warn_about_dropped_probes(
 def _print_dns_notes(
     ctx: CLIContext,
     service: certs.ServiceFiles,
-    request: Request,
+    request: ServiceChange,
     previous: ServiceCertificateConfig | None,
     config: ServiceCertificateConfig,
     before: LeafSummary | None,
@@ -358,7 +361,10 @@ def _plan(
 
 
 def _try_grant(
-    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig, request: Request
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceCertificateConfig,
+    request: ServiceChange,
 ) -> bool:
     """Grant the names if this host may, and return whether nothing is left to ask for."""
     if not config.names and (request.is_edit or config.use != "client"):

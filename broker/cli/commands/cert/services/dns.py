@@ -46,7 +46,9 @@ def dns(ctx: CLIContext) -> None:
         ctx.screen.print_note("no service needs a DNS record")
 
 
-def _build_records(servers: list[service_dns.Server]) -> tuple[list[dns_records.Record], list[str]]:
+def _build_records(
+    servers: list[service_dns.ServiceAddresses],
+) -> tuple[list[dns_records.Record], list[str]]:
     """Return the records, and the names whose address is unknown."""
     records, unknown = set(), set()
     for name, addresses in service_dns.locate(servers):
@@ -59,13 +61,13 @@ def _build_records(servers: list[service_dns.Server]) -> tuple[list[dns_records.
     return sorted(records), sorted(unknown)
 
 
-def _fetch_all_servers(api: APIClient) -> list[service_dns.Server]:
+def _fetch_all_servers(api: APIClient) -> list[service_dns.ServiceAddresses]:
     grants = [one for one in service_grants.list_guests(api) if one.owner and one.use == "server"]
     probes = {(one.name, one.host): one.probes for one in service_grants.list_deployed(api)}
     hosts = {grant.owner for grant in grants}
     addresses = {host: api.call(GetMember(host)).member.address for host in hosts}
     return [
-        service_dns.Server(
+        service_dns.ServiceAddresses(
             grant.names,
             probes.get((get_service_name(grant.label), grant.owner), ()),
             (addresses[grant.owner],),

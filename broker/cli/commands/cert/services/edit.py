@@ -89,7 +89,7 @@ def edit(
     changes.require_known_sites(config, previous, leaf, read_sites(service.path) or (), removed)
     if not config.require_crl_test:
         config = replace(config, require_crl_test=_keep_required(previous, config.reset_crl_test))
-    request = add.Request(
+    request = add.ServiceChange(
         removed=removed,
         share=share,
         preset=_find_preset(config),

@@ -80,14 +80,14 @@ def test_missing_record_is_a_note_until_it_is_added(certmesh, dns_zone):
 )
 def test_advised_address(dns_zone, name, probe, zone, advised):
     dns_zone.update(zone)
-    server = service_dns.Server((name,), (f"tcp://{probe}:443",), (HOST,))
+    server = service_dns.ServiceAddresses((name,), (f"tcp://{probe}:443",), (HOST,))
     assert [note.address for note in service_dns.find_notes([server])] == advised
 
 
 def test_host_on_loopback_looks_nothing_up(monkeypatch):
     asked = []
     monkeypatch.setattr(resolver, "resolve_name", asked.append)
-    server = service_dns.Server((WIKI,), (f"tcp://{WIKI}:443",), ())
+    server = service_dns.ServiceAddresses((WIKI,), (f"tcp://{WIKI}:443",), ())
     assert (service_dns.find_notes([server]), asked) == ([], [])
 
 

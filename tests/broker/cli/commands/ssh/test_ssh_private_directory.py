@@ -46,7 +46,7 @@ def test_acl_is_undone_on_failure_and_does_not_count_as_a_later_change(directory
     install.server.require_drop_in.side_effect = [ConflictError("not included"), None]
     daemon = sshd.Daemon(1, arguments=(f"-f{main}",))
     setup = openssh.SSHSetup("", "", openssh.SSHServer("", "", 22, "", ""), {}, SSHAnchors())
-    planned = plan.Plan(setup, Mock(daemon=daemon), [], [], [], [], "", NODE_UID)
+    planned = plan.SSHSetupPlan(setup, Mock(daemon=daemon), [], [], [], [], "", NODE_UID)
 
     with pytest.raises(MeshError):
         install._write_configuration(Mock(), planned, Mock())

@@ -6,7 +6,7 @@ import pytest
 
 from broker.common.units import DAY_S, HOUR_S
 from broker.server.cluster.backup import copy_budget
-from broker.server.cluster.backup.copy_budget import Spending, Urgency
+from broker.server.cluster.backup.copy_budget import Urgency, WrittenCopy
 from broker.wire.facts import AnyFact
 
 MB = 1_000_000
@@ -17,7 +17,7 @@ def copy_whenever_due(urgency, size_bytes, days):
     spent = ()
     for now in range(0, days * DAY_S, 60):
         if copy_budget.is_due(urgency, spent, now):
-            spent = (*copy_budget.list_recent(spent, now), Spending(now, size_bytes))
+            spent = (*copy_budget.list_recent(spent, now), WrittenCopy(now, size_bytes))
             yield spent
 
 
@@ -45,7 +45,7 @@ def test_small_mesh_can_copy_every_hour():
 
 
 def test_clock_that_was_set_back_does_not_stop_copies():
-    assert copy_budget.is_due(Urgency.DAY, (Spending(10 * DAY_S, 40 * MB),), DAY_S)
+    assert copy_budget.is_due(Urgency.DAY, (WrittenCopy(10 * DAY_S, 40 * MB),), DAY_S)
 
 
 def test_routine_events_exist():
@@ -55,5 +55,5 @@ def test_routine_events_exist():
 
 
 def test_operators_copies_do_not_stop_routine_ones_until_tomorrow():
-    spent = tuple(Spending(minute * 60, 3_500_000) for minute in range(5))
+    spent = tuple(WrittenCopy(minute * 60, 3_500_000) for minute in range(5))
     assert copy_budget.is_due(Urgency.HOUR, spent, 5 * HOUR_S)

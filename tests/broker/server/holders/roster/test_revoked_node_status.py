@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from broker.common.errors import NotPrimaryError, RevokedError, WithheldError
-from broker.server.engine.node.state import Rejection
+from broker.server.engine.node.state import MembershipRejection
 from broker.wire.base import Ack
 from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
 from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan, HelloAnswer, KeyHolderProbe
@@ -72,7 +72,7 @@ def test_operator_revocation_reason_is_not_sent_to_revoked_node(mesh: InProcessM
 
 
 def test_accepted_heartbeat_clears_earlier_rejection(mesh: InProcessMesh) -> None:
-    mesh["cedar"].broker.subsystems.node.mesh_view.rejected_by["atlas"] = Rejection(
+    mesh["cedar"].broker.subsystems.node.mesh_view.rejected_by["atlas"] = MembershipRejection(
         "cedar was revoked"
     )
     assert get_node_status(mesh["cedar"]).node.put_out

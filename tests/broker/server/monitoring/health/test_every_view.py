@@ -18,7 +18,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.runtime.exit_codes import Exit
 from broker.server.monitoring.health import findings
 from broker.server.monitoring.health.finding import Finding, Notice
-from broker.server.monitoring.health.rules import COMMAND_WARNINGS, ROUTINE_S, RULES, After
+from broker.server.monitoring.health.rules import COMMAND_WARNINGS, ROUTINE_S, RULES, AlertAfter
 from broker.server.monitoring.notifications.storage_alert import update_storage_alert
 from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.ids import Service
@@ -99,12 +99,12 @@ def test_problem_shows_in_every_view(
     assert [n.event for n in list_notifications(atlas)] == [notice.event for notice in notices]
     if notices:
         return  # the recovery depends on the subject; see ../notifications
-    let_time_pass(mesh, rule.alert.delay_s if isinstance(rule.alert, After) else 86_400)
+    let_time_pass(mesh, rule.alert.delay_s if isinstance(rule.alert, AlertAfter) else 86_400)
     found.clear()
     let_time_pass(mesh, ROUTINE_S)
     sent = [(notice.event, notice.severity) for notice in list_notifications(atlas)]
     expected = [("problem.raised", rule.severity), ("problem.resolved", "info")]
-    assert sent == (expected if isinstance(rule.alert, After) else [])
+    assert sent == (expected if isinstance(rule.alert, AlertAfter) else [])
 
 
 def test_underlying_error_is_shown_on_request_and_is_never_the_remedy(
