@@ -52,10 +52,10 @@ export PYTHON
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-11s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-$(RUNTIME): pyproject.toml requirements.lock contrib/bootstrap.sh
+$(RUNTIME): pyproject.toml contrib/locks/runtime.lock contrib/bootstrap.sh
 	@BOOTSTRAP_VENV=$(VENV) sh contrib/bootstrap.sh
 
-$(DEV): $(RUNTIME) requirements-dev.lock
+$(DEV): $(RUNTIME) contrib/locks/dev.lock
 	@BOOTSTRAP_VENV=$(VENV) sh contrib/bootstrap.sh dev
 
 .PHONY: venv
@@ -210,8 +210,8 @@ guards: $(DEV) ## remove each safety rule from a copy of the source and check th
 .PHONY: fuzz
 fuzz: $(DEV) ## fuzz every input for MINUTES in total (installs atheris; Linux x86-64 only)
 	@$(BIN)/python -c 'import atheris' 2>/dev/null || if command -v uv >/dev/null 2>&1; \
-	    then uv pip install --quiet --python $(BIN)/python --require-hashes -r requirements-fuzz.lock; \
-	    else $(BIN)/python -m pip install --quiet --require-hashes -r requirements-fuzz.lock; fi
+	    then uv pip install --quiet --python $(BIN)/python --require-hashes -r contrib/locks/fuzz.lock; \
+	    else $(BIN)/python -m pip install --quiet --require-hashes -r contrib/locks/fuzz.lock; fi
 	@$(BIN)/python -m tests.models.fuzz --minutes $(or $(filter-out 0,$(MINUTES)),10)
 
 .PHONY: generate drawn
@@ -247,8 +247,8 @@ relock = sed -n '/^\#/p' $(1) > .lock.new && printf 'hatchling>=1.25\neditables>
 
 .PHONY: lock
 lock: $(RUNTIME) ## update the pinned versions and hashes of all packages and the bundled Python (needs uv)
-	@$(call relock,requirements-dev.lock,pyproject.toml - --group dev)
-	@$(call relock,requirements.lock,pyproject.toml - --constraint requirements-dev.lock)
-	@$(call relock,requirements-docs.lock,--group docs --constraint requirements-dev.lock)
-	@$(call relock,requirements-dist.lock,--group dist)
+	@$(call relock,contrib/locks/dev.lock,pyproject.toml - --group dev)
+	@$(call relock,contrib/locks/runtime.lock,pyproject.toml - --constraint contrib/locks/dev.lock)
+	@$(call relock,contrib/locks/docs.lock,--group docs --constraint contrib/locks/dev.lock)
+	@$(call relock,contrib/locks/dist.lock,--group dist)
 	@$(BIN)/python -m contrib.packages.tools contrib.packages.conda lock

@@ -1,7 +1,9 @@
-"""The core of certmesh. Its packages form three groups.
+"""The core of certmesh.
 
-- Shared: `wire`, `client`, `certfiles`, `runtime`, `settings`, `display`, `host`, `deploy` and the
-  modules `clock`, `errors`, `text` and `units`. Workers and the CLI may import only these.
-- The command line: `cli` and `demo`.
-- The broker process: everything else. Only these packages open the ledger and the CA key.
+- `server` is the broker process, and the only code that opens the ledger and the CA key.
+- `cli` is the `certmesh` command.
+- `client`, `wire` and `common` are what every process shares: the ZeroMQ client, the messages, and
+  support code.
 """
+
+__path__ = [*__path__, f"{__path__[0]}/_released"]

@@ -49,13 +49,13 @@ fi
 
 if [ "${1:-}" = dev ]; then
     echo "installing the development tools into $venv (once; about 350 MB) ..." >&2
-    $install --require-hashes -r requirements-dev.lock
+    $install --require-hashes -r contrib/locks/dev.lock
     touch "$venv"/.dev-ok
     exit
 fi
 
 echo "creating $venv (once; about 100 MB) ..." >&2
-$install --require-hashes -r requirements.lock
+$install --require-hashes -r contrib/locks/runtime.lock
 # hatchling came with the lock, so nothing unpinned is fetched to build the project itself.
 $install --no-deps --no-build-isolation --editable .
 # Without bytecode every restart of a process takes three to four times as long.

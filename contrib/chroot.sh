@@ -103,7 +103,7 @@ copy_settings
 copy_checkout
 
 venv=$root$checkout/.venv
-installed=$venv/.installed-$(digest pyproject.toml requirements.lock requirements-dev.lock contrib/bootstrap.sh)
+installed=$venv/.installed-$(digest pyproject.toml contrib/locks/runtime.lock contrib/locks/dev.lock contrib/bootstrap.sh)
 if [ ! -e "$installed" ]; then
     rm -rf "$venv"
     enter online $uid make venv-dev

@@ -51,6 +51,7 @@ from broker.server.engine.peers.presence import load_saved_member_presence
 from broker.server.engine.processes.logic.lease import LeaseTable
 from broker.server.engine.processes.logic.liveness import WorkerTable
 from broker.server.engine.processes.state import ProcessRegistry
+from broker.server.holders.access.state import AccessState
 from broker.server.holders.acme.state import ACMEState
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.holders.guests.service_requests import grant_approved_names
@@ -59,6 +60,7 @@ from broker.server.holders.renewal.authorization import find_active_remote_worke
 from broker.server.holders.renewal.local_retry import load_serial_marked_for_renewal
 from broker.server.holders.renewal.rate_limit import load_renewal_rate_limit_state
 from broker.server.holders.renewal.state import RenewalState
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.holders.roster.lifecycle import start_renewal
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.ledger import Ledger
@@ -87,7 +89,9 @@ class Subsystems(msgspec.Struct, frozen=True):
     enrollment: EnrollmentState
     renewal: RenewalState
     guests: GuestState
+    publishing: PublishingState
     roster: RosterState
+    access: AccessState
     acme: ACMEState
     backups: BackupState
     notifications: NotificationState
@@ -151,8 +155,18 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
     renewal = RenewalState(*common, core, node, processes, authority, failover)
     guests = GuestState(*common, core, node, authority, enrollment)
     enrollment.grant_service_names = partial(grant_approved_names, guests)
+    publishing = PublishingState(*common, core, node, authority, failover)
     roster = RosterState(
-        *common, core, node, authority, failover, replication, audit, enrollment, renewal
+        *common,
+        core,
+        node,
+        authority,
+        failover,
+        replication,
+        audit,
+        enrollment,
+        renewal,
+        publishing,
     )
     authority.start_renewal = partial(start_renewal, roster)
     acme = ACMEState(*common, core, node, authority, enrollment, renewal, guests, roster)
@@ -189,7 +203,9 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
         enrollment,
         renewal,
         guests,
+        publishing,
         roster,
+        AccessState(*common, roster, guests),
         acme,
         backups,
         notifications,

@@ -2,5 +2,5 @@
 # Prints the pinned requirements of the image: those of certmesh, and the PostgreSQL driver.
 set -eu
 cd "$(dirname "$0")/../.."
-cat requirements.lock
-awk '/^[^ ]/ { wanted = /^psycopg/ } wanted' requirements-dev.lock
+cat contrib/locks/runtime.lock
+awk '/^[^ ]/ { wanted = /^psycopg/ } wanted' contrib/locks/dev.lock

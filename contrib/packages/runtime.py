@@ -57,7 +57,7 @@ def _select_requirements() -> str:
                 for wanted in map(Requirement, metadata.requires(name) or ())
                 if not wanted.marker or wanted.marker.evaluate({"python_version": targets.PYTHON})
             )
-    lock = (targets.CHECKOUT / "requirements-dev.lock").read_text(encoding="utf-8")
+    lock = (targets.CHECKOUT / "contrib/locks/dev.lock").read_text(encoding="utf-8")
     pins = {match[1]: match[0] for match in re.finditer(r"(?m)^([\w-]+)==.*\n(?: .*\n)*", lock)}
     return "".join(pins[name] for name in sorted(needed - {DISTRIBUTION}))
 

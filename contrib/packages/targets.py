@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 HERE = Path(__file__).parent
 CHECKOUT = HERE.parents[1]
-CONDA_LOCK = HERE / "conda.lock"
+CONDA_LOCK = HERE.parent / "locks/conda.lock"
 PREFIX = Path("usr/lib/certmesh")
 PYTHON = "3.13"
 STDLIB = Path(f"lib/python{PYTHON}")

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from contrib.packages.targets import CHECKOUT
 
-LOCK = CHECKOUT / "requirements-dist.lock"
+LOCK = CHECKOUT / "contrib/locks/dist.lock"
 
 
 def make_cached(name: str, inputs: str, fill: Callable[[Path], None]) -> Path:

@@ -4,7 +4,7 @@ set -eu
 cd "$(dirname "$0")/../.."
 python=${PYTHON:-python3}
 site=.site
-lock=requirements-docs.lock
+lock=contrib/locks/docs.lock
 
 if ! cmp -s "$lock" "$site/lock"; then
     echo "creating $site/venv (once; about 60 MB) ..." >&2

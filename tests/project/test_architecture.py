@@ -3,7 +3,6 @@
 import ast
 import configparser
 import functools
-import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import get_args
@@ -54,33 +53,9 @@ def _read_supervisord_conf() -> configparser.RawConfigParser:
     return table
 
 
-def _read_pyproject() -> dict[str, object]:
-    return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-
-
-def _read_import_linter_contracts() -> list[dict[str, object]]:
-    tool = _read_pyproject()["tool"]
-    assert isinstance(tool, dict)
-    contracts: list[dict[str, object]] = tool["importlinter"]["contracts"]
-    return contracts
-
-
 def _list_worker_names() -> set[str]:
     folders = {path.parent.name for path in (ROOT / "workers").glob("*/__main__.py")}
     return {name.replace("_", "-") for name in folders - ONE_SHOT}
-
-
-def test_every_worker_package_is_in_the_import_linter_independence_contract() -> None:
-    listed = next(
-        rule["modules"]
-        for rule in _read_import_linter_contracts()
-        if rule["type"] == "independence"
-    )
-    assert isinstance(listed, list)
-    folders = {
-        path.name for path in (ROOT / "workers").iterdir() if (path / "__init__.py").exists()
-    } - {"shared"}
-    assert {f"workers.{name}" for name in folders} == set(listed)
 
 
 def test_supervisord_programs_match_worker_packages() -> None:
@@ -204,19 +179,32 @@ def _reraises_exception(node: ast.ExceptHandler) -> bool:
 
 
 def test_broker_subsystem_never_assigns_attributes_of_another_subsystem() -> None:
+    owners = {path: name for path in SOURCES if (name := _get_subsystem_for_path(path))}
+    assert set(owners.values()) == SUBSYSTEM_NAMES
     violations = [
         f"{path.relative_to(ROOT)}:{target.lineno}: {ast.unparse(target)}"
-        for path in sorted((ROOT / "broker").rglob("*.py"))
-        if _get_subsystem_for_path(path) in SUBSYSTEM_NAMES
+        for path, owner in owners.items()
         for target in _find_assigned_attributes(_parse_module(path))
-        if _get_subsystem_for_expression(target.value) not in {None, _get_subsystem_for_path(path)}
+        if _get_subsystem_for_expression(target.value) not in {None, owner}
     ]
     assert violations == []
 
 
+SUBSYSTEM_OF_PACKAGE = {name: name for name in SUBSYSTEM_NAMES} | {
+    "backup": "backups",
+    "host_reports": "node",
+    "peers": "node",
+    "revocation_publishing": "publishing",
+    "shared_settings": "sharing",
+}
+
+
 def _get_subsystem_for_path(path: Path) -> str:
-    subsystem = path.relative_to(ROOT / "broker").parts[0]
-    return "backups" if subsystem == "backup" else subsystem
+    """Return the subsystem whose state a module may change, or "" if it is in none."""
+    if not path.is_relative_to(ROOT / "broker/server"):
+        return ""
+    packages = path.relative_to(ROOT / "broker/server").parent.parts
+    return next(filter(None, map(SUBSYSTEM_OF_PACKAGE.get, packages)), "")
 
 
 def _find_assigned_attributes(tree: ast.AST) -> Iterator[ast.Attribute]:
@@ -254,15 +242,26 @@ def _iter_imported_names(path: Path) -> Iterator[str]:
 
 @pytest.mark.long
 def test_tests_import_only_support_and_their_own_suite() -> None:
-    """A suite is a directory such as tests/broker/cli, with its subdirectories."""
+    """A suite is a package such as tests/broker/cli or tests/broker/server/rules/pki."""
     violations = []
     for path in TESTS:
         directory = path.relative_to(ROOT).parent.parts
-        depth = 3 if directory[1:2] in {("broker",), ("workers",), ("system",), ("models",)} else 2
-        own = directory[:depth] if directory[1:] else ("tests", "support")
+        own = directory[: _get_suite_depth(directory)] if directory[1:] else ("tests", "support")
         allowed = ("tests.support.", f"{'.'.join(own)}.")
         for name in _iter_imported_names(path):
             is_test_module = any(part.startswith("test_") for part in name.split("."))
             if name.startswith("tests.") and (is_test_module or not name.startswith(allowed)):
                 violations.append(f"{_format_path_relative_to_repo(path)}: {name}")
     assert violations == []
+
+
+def _get_suite_depth(directory: tuple[str, ...]) -> int:
+    if directory[1:3] in {("broker", "server"), ("broker", "common")}:
+        return len(directory)
+    return 3 if directory[1] in {"broker", "workers", "system", "models"} else 2
+
+
+def test_tests_mirror_the_source_tree() -> None:
+    mirrored = (path.parent.relative_to(ROOT / "tests") for path in TESTS)
+    packages = {one for one in mirrored if one.parts[:1] in {("broker",), ("workers",)}}
+    assert {one for one in packages if not (ROOT / one / "__init__.py").exists()} == set()

@@ -119,7 +119,7 @@ def test_supervisord_conf_uses_no_environment_expansions() -> None:
     assert table.get("unix_http_server", "chmod") == "0700"
 
 
-@pytest.mark.parametrize("lock", ["requirements.lock", "requirements-dev.lock"])
+@pytest.mark.parametrize("lock", ["contrib/locks/runtime.lock", "contrib/locks/dev.lock"])
 def test_every_locked_package_is_pinned_by_hash(lock: str) -> None:
     text = (ROOT / lock).read_text()
     blocks = re.split(r"\n(?=[a-z])", text.partition("\n\n")[2] or text)
@@ -144,8 +144,8 @@ def test_lock_files_cover_all_dependencies_and_agree_on_versions() -> None:
         for lines in (project["project"]["dependencies"], project["dependency-groups"]["dev"])
     )
     runtime_pins, dev_pins = (
-        _read_pinned_versions("requirements.lock"),
-        _read_pinned_versions("requirements-dev.lock"),
+        _read_pinned_versions("contrib/locks/runtime.lock"),
+        _read_pinned_versions("contrib/locks/dev.lock"),
     )
     assert runtime <= runtime_pins.keys()
     assert dev <= dev_pins.keys() - runtime_pins.keys()
@@ -193,7 +193,8 @@ def test_no_file_mentions_a_package_registry_host_or_a_local_path() -> None:
         and REGISTRY_HOSTS.search(path.read_text(errors="replace"))
     }
     assert found <= {"tests/project/test_packaging.py"}
-    locks = (*ROOT.glob("requirements*.lock"), ROOT / "contrib/packages/conda.lock")
+    locks = list(ROOT.glob("contrib/locks/*.lock"))
+    assert locks
     lock = "".join(path.read_text() for path in locks)
     assert "://" not in lock
     assert "/home/" not in lock

@@ -42,6 +42,22 @@ def test_released_names_can_be_imported(module):
     assert [one for one in NAMES[module].split() if not hasattr(import_module(module), one)] == []
 
 
+@pytest.mark.parametrize(
+    ("module", "argument", "output"),
+    [
+        ("broker.deploy", None, "usage: python -m broker.deploy"),
+        ("broker.demo", "--help", "--keep"),
+        ("broker.cli.demo", "--help", "--keep"),
+        ("broker.cli", "--help", "Get started"),
+    ],
+)
+@pytest.mark.long
+def test_released_entry_points_run(module, argument, output):
+    command = [sys.executable, "-I", "-m", module, *filter(None, [argument])]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
+    assert output in done.stdout + done.stderr
+
+
 def test_reference_lists_exactly_the_pinned_names():
     rows = re.findall(r"(?m)^\| `(broker\S*)` \|([^|]*)", REFERENCE.read_text())
     listed = {(module, name) for module, names in rows for name in re.findall(r"\w+", names)}

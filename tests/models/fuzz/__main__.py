@@ -1,6 +1,6 @@
 """Coverage-guided fuzzing: `python -m tests.models.fuzz --minutes M [--target NAME]...`.
 
-Requires atheris, which `make fuzz MINUTES=n` installs from `requirements-fuzz.lock`. Each target
+Requires atheris, which `make fuzz MINUTES=n` installs from `contrib/locks/fuzz.lock`. Each target
 runs in its own process for an equal share of the time. Findings are saved in `.fuzz/TARGET/`. When
 you fix one, add a minimized copy to `tests/models/fuzz/corpus/<target>/`. The last output line is
 `N targets, N findings`.

@@ -45,11 +45,11 @@ NODE_SUITES = {
     "containers": ("tests/system/container/",),
 }
 LONG = (
-    *(
-        f"tests/broker/{name}/"
-        for name in ("failover", "replication", "health", "status", "roster")
-    ),
-    *(f"tests/broker/{name}/" for name in ("renewal", "enrollment", "guests", "notifications")),
+    *(f"tests/broker/server/cluster/{name}/" for name in ("failover", "replication")),
+    *(f"tests/broker/server/monitoring/{name}/" for name in ("health", "status", "notifications")),
+    *(f"tests/broker/server/holders/{name}/" for name in ("roster", "renewal", "enrollment")),
+    *(f"tests/broker/server/holders/{name}/" for name in ("guests", "access")),
+    "tests/broker/server/holders/revocation_publishing/",
     *(f"tests/workers/{name}/" for name in ("renewal", "gateway", "enroll")),
     *("tests/models/revocation/", "tests/system/rights/"),
 )

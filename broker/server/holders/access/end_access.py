@@ -10,10 +10,10 @@ from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.holders.access.lookup import list_access
+from broker.server.holders.access.state import AccessState
 from broker.server.holders.enrollment import tokens
 from broker.server.holders.guests.handlers import handle_revoke_guest_request
 from broker.server.holders.login import blocks
-from broker.server.monitoring.status.state import StatusState
 from broker.wire import end_access as wire
 from broker.wire.api import APIRequest, R
 from broker.wire.enforcement import ListAccess
@@ -27,10 +27,10 @@ from broker.wire.tokens import RevokeToken
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
 def end_access(
-    status: StatusState, batch: Batch, caller: Caller, request: wire.EndAccess
+    access: AccessState, batch: Batch, caller: Caller, request: wire.EndAccess
 ) -> wire.EndAccessAnswer:
-    status.node.require_active_primary_role()
-    answer = offboarding.end_access(_LocalPrimary(status, batch, caller), request)
+    access.roster.node.require_active_primary_role()
+    answer = offboarding.end_access(_LocalPrimary(access, batch, caller), request)
     if not request.dry_run:
         with suppress(StandbyTooOldError):  # an older standby must not prevent a revocation
             batch.append(AccessEnded(request.person, request.also, request.keep), request.operator)
@@ -39,7 +39,7 @@ def end_access(
 
 @dataclass
 class _LocalPrimary:
-    status: StatusState
+    access: AccessState
     batch: Batch
     caller: Caller
 
@@ -47,7 +47,7 @@ class _LocalPrimary:
         return cast("R", self._handle(request))
 
     def _handle(self, request: object) -> object:
-        roster, batch, caller = self.status.roster, self.batch, self.caller
+        roster, batch, caller = self.access.roster, self.batch, self.caller
         match request:
             case ListAccess():
                 return list_access(roster, batch, caller, request)
@@ -56,7 +56,7 @@ class _LocalPrimary:
             case RevokeSSHUser():
                 return blocks.revoke_ssh_user(roster, batch, caller, request)
             case RevokeGuest():
-                return handle_revoke_guest_request(self.status.guests, batch, caller, request)
+                return handle_revoke_guest_request(self.access.guests, batch, caller, request)
             case RevokeToken():
                 return tokens.revoke_token(roster.enrollment, batch, caller, request)
             case _:
@@ -69,10 +69,10 @@ class _LocalPrimary:
         return isinstance(error, StorageError | NotPrimaryError)
 
     def has_ssh_user(self, name: str) -> bool:
-        ledger = self.status.ledger
+        ledger = self.access.ledger
         rows = ledger.list_ssh_user_certificates(name)
         return not all(ledger.is_ssh_key_revoked("user", row.key_hash) for row in rows)
 
     def has_holder(self, name: str) -> bool:
-        ledger = self.status.ledger
+        ledger = self.access.ledger
         return bool(ledger.find_active_guest_by_label(name) or ledger.member_by_host(name))

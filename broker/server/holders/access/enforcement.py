@@ -21,7 +21,7 @@ def get_revocation_report(
     search = wire.ListAccess(request.name)
     return revocation_report.build(
         get_enforcement(roster, batch, caller, wire.GetEnforcement()),
-        proxy_checks.list_checking_nodes(roster, batch, caller, ListCheckingNodes()),
+        proxy_checks.list_checking_nodes(roster.publishing, batch, caller, ListCheckingNodes()),
         access.list_access(roster, batch, caller, search) if request.name else None,
     )
 

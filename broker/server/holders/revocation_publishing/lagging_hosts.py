@@ -15,7 +15,7 @@ from broker.server.engine.peers.presence import (
 )
 from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.revocation_publishing.positions import SSH_HOST_EVENT
-from broker.server.holders.roster.state import RosterState
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.renewal import CRL_REISSUE_BITS
 
@@ -30,35 +30,37 @@ _SSH_EVENTS = ("ssh.revoked", "ssh.label_revoked", "login.blocked")
 _ADMIN_EVENTS = ("token.revoked", "dashboard.withdrawn")
 
 
-def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]:
+def iter_enforcement_warnings(publishing: PublishingState, caller: Moment) -> Iterator[Problem]:
     """On the primary, name each host whose last report lacks a revocation that is not brand new."""
-    positions = roster.revocation_positions
-    positions.advance(roster.ledger, caller.now - GRACE_S)
+    positions = publishing.revocation_positions
+    positions.advance(publishing.ledger, caller.now - GRACE_S)
     due = [
         positions.find_newest(events)
         for events in (_MEMBER_EVENTS, _X509_EVENTS, _SSH_EVENTS, (SSH_HOST_EVENT,))
     ]
     # Revoking a guest or its certificate also ends its access to the dashboard.
-    admin_events = _ADMIN_EVENTS + (_GUEST_EVENTS if roster.ledger.list_dashboard_grants() else ())
-    for_console = (0, 0) if roster.ledger.is_shared else positions.find_newest(admin_events)
+    admin_events = _ADMIN_EVENTS + (
+        _GUEST_EVENTS if publishing.ledger.list_dashboard_grants() else ()
+    )
+    for_console = (0, 0) if publishing.ledger.is_shared else positions.find_newest(admin_events)
     if max(*due, for_console) == (0, 0):
         return
-    node = roster.node
+    node = publishing.node
     consoles = set(_iter_key_holders_before(node, for_console))
-    members = _take_next_members(roster)
+    members = _take_next_members(publishing)
     silent = _find_unreported(node, (one for one, _ in members), max(due)[0], caller)
-    roster.unenforced_hosts = ()
+    publishing.unenforced_hosts = ()
     for member_id, host in members:
-        outdated = list(_iter_outdated(roster, caller, member_id, host, *due))
+        outdated = list(_iter_outdated(publishing, caller, member_id, host, *due))
         if outdated and (term := _find_term_after_last_report(node, member_id, caller)):
             later = (position if position[0] > term else (0, 0) for position in due)
-            outdated = list(_iter_outdated(roster, caller, member_id, host, *later))
+            outdated = list(_iter_outdated(publishing, caller, member_id, host, *later))
         if outdated and absence.is_off_without_duties(node, member_id, caller.now):
             outdated = []  # it serves nobody, and catches up when it starts
         if host in consoles:
             outdated.append("admin API")
         if verifiers := "servers" if member_id in silent else " and ".join(outdated):
-            roster.unenforced_hosts += (host,)
+            publishing.unenforced_hosts += (host,)
             yield build_problem(
                 ProblemCode.REVOCATION_UNENFORCED,
                 f"{host} has not confirmed a revocation, so its {verifiers} may still admit the "
@@ -66,18 +68,18 @@ def iter_enforcement_warnings(roster: RosterState, caller: Moment) -> Iterator[P
                 Action("certmesh doctor", host, "start it, or if it is running"),
                 host,
             )
-            if len(roster.unenforced_hosts) == WARNINGS_MAX:
+            if len(publishing.unenforced_hosts) == WARNINGS_MAX:
                 return
 
 
-def _take_next_members(roster: RosterState) -> list[tuple[str, str]]:
+def _take_next_members(publishing: PublishingState) -> list[tuple[str, str]]:
     """Return the IDs and names of the hosts that have a warning, and of the next page of hosts.
 
     Health is assessed every few seconds, so reading all of a large mesh would stall the broker.
     """
-    page = roster.ledger.list_active_members_page(roster.enforcement_after, PAGE_HOSTS)
-    roster.enforcement_after = page[-1][1] if len(page) == PAGE_HOSTS else ""
-    rows = map(roster.ledger.member_by_host, roster.unenforced_hosts)
+    page = publishing.ledger.list_active_members_page(publishing.enforcement_after, PAGE_HOSTS)
+    publishing.enforcement_after = page[-1][1] if len(page) == PAGE_HOSTS else ""
+    rows = map(publishing.ledger.member_by_host, publishing.unenforced_hosts)
     warned = ((row.member_id, row.host) for row in rows if row and row.state == "active")
     return sorted({*page, *warned}, key=lambda member: member[1])
 
@@ -144,11 +146,11 @@ def _iter_key_holders_before(node: NodeState, position: tuple[int, int]) -> Iter
 
 
 def _iter_outdated(
-    roster: RosterState, caller: Moment, member_id: str, host: str, *due: tuple[int, int]
+    publishing: PublishingState, caller: Moment, member_id: str, host: str, *due: tuple[int, int]
 ) -> Iterator[str]:
-    node, (for_node, for_proxy, for_sshd, for_ssh) = roster.node, due
+    node, (for_node, for_proxy, for_sshd, for_ssh) = publishing.node, due
     if host == node.host:
-        crl_number = proxy_checks.get_crl_number_in_use(roster, caller.now_ms)
+        crl_number = proxy_checks.get_crl_number_in_use(publishing, caller.now_ms)
     elif (presence := node.presence.get(member_id)) is not None:
         crl_number = presence.check_crl
         # A timer member listens on no port.

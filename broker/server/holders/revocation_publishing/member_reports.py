@@ -26,7 +26,7 @@ from broker.server.engine.node.logic.revocations import (
     select_expired_revocations,
 )
 from broker.server.engine.node.peer_auth import authorize_member, reject_revoked_peer
-from broker.server.holders.roster.state import RosterState
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki.crl import list_crl_serials, verify_crl
 from broker.wire import revocation_reports as wire
 from broker.wire.base import Ack
@@ -39,7 +39,7 @@ REPORT_QUOTA = RateQuota(16, 5_000)
 
 @handler(by=Service.GATEWAY)
 def apply_revocations_reported_by_member(
-    roster: RosterState, batch: Batch, caller: Caller, request: wire.ReportRevocations
+    publishing: PublishingState, batch: Batch, caller: Caller, request: wire.ReportRevocations
 ) -> wire.RevocationsAdopted:
     """On the primary, apply lost revocations from a signed trust bundle or CRL sent by a member.
 
@@ -47,64 +47,75 @@ def apply_revocations_reported_by_member(
         BundleRejectedError: The proof is not signed by this mesh's CA.
         ThrottledError: The member reports too often.
     """
-    if roster.node.role != "primary" or not roster.node.hold_reason() or not request.proof.bundle:
-        roster.node.require_active_primary_role()  # while it recovers, a bundle answers its poll
+    if (
+        publishing.node.role != "primary"
+        or not publishing.node.hold_reason()
+        or not request.proof.bundle
+    ):
+        # While it recovers, a bundle answers its poll.
+        publishing.node.require_active_primary_role()
     try:
-        member = authorize_member(roster.node, batch, caller, request.peer)
+        member = authorize_member(publishing.node, batch, caller, request.peer)
     except NotAMemberError:
-        if not request.proof.bundle or not _may_be_lost_member(roster, caller, request.peer):
+        if not request.proof.bundle or not _may_be_lost_member(publishing, caller, request.peer):
             raise
-        reject_revoked_peer(roster.node, batch, caller, request.peer)
-        _take_from_quota(roster, caller, "unknown")
+        reject_revoked_peer(publishing.node, batch, caller, request.peer)
+        _take_from_quota(publishing, caller, "unknown")
         host, raw = request.peer.host, request.proof.bundle
-        body = verify_trust_bundle_from_peer(roster.authority, raw, caller.now)
-        lost_revocations.apply_bundle(roster.failover, batch, caller.now, host, body)
-        return _build_reply(roster, batch, caller)
-    _take_from_quota(roster, caller, member.member_id)
+        body = verify_trust_bundle_from_peer(publishing.authority, raw, caller.now)
+        lost_revocations.apply_bundle(publishing.failover, batch, caller.now, host, body)
+        return _build_reply(publishing, batch, caller)
+    _take_from_quota(publishing, caller, member.member_id)
     if request.proof.bundle:
-        body = verify_trust_bundle_from_peer(roster.authority, request.proof.bundle, caller.now)
+        body = verify_trust_bundle_from_peer(publishing.authority, request.proof.bundle, caller.now)
         lost_revocations.recover_from_member_bundle(
-            roster.failover, batch, caller, member.host, body
+            publishing.failover, batch, caller, member.host, body
         )
-        roster.node.require_active_primary_role()  # the bundle may have revealed a rollback
+        publishing.node.require_active_primary_role()  # the bundle may have revealed a rollback
     else:
-        _require_crl_signed_by_this_ca(roster, request.proof.crl)
+        _require_crl_signed_by_this_ca(publishing, request.proof.crl)
         evidence = RevocationEvidence()
         # What this node already lists is no news about a holder, who may only have been renamed.
-        memory = roster.node.mesh_view.revocations
+        memory = publishing.node.mesh_view.revocations
         evidence.add(memory.omitted)
         expired = select_expired_revocations(memory.departed, caller.now)
         serials = sorted(list_crl_serials(request.proof.crl, skip_tests=True) - expired.keys())
         evidence.add(dict.fromkeys(serials, NO_EXPIRY), is_bare=True)
-        lost_revocations.apply_missing(roster.failover, batch, caller.now, member.host, evidence)
-    return _build_reply(roster, batch, caller)
+        lost_revocations.apply_missing(
+            publishing.failover, batch, caller.now, member.host, evidence
+        )
+    return _build_reply(publishing, batch, caller)
 
 
-def _may_be_lost_member(roster: RosterState, caller: Caller, peer: AuthenticatedPeer) -> bool:
+def _may_be_lost_member(
+    publishing: PublishingState, caller: Caller, peer: AuthenticatedPeer
+) -> bool:
     return (
-        roster.node.rollover() is None
+        publishing.node.rollover() is None
         and peer.not_after >= caller.now
-        and roster.ledger.find_certificate(peer.serial) is None
-        and roster.ledger.get_guest(peer.member_id) is None
+        and publishing.ledger.find_certificate(peer.serial) is None
+        and publishing.ledger.get_guest(peer.member_id) is None
     )
 
 
-def _take_from_quota(roster: RosterState, caller: Caller, sender: str) -> None:
-    if not roster.core.write_limiter.try_acquire(
+def _take_from_quota(publishing: PublishingState, caller: Caller, sender: str) -> None:
+    if not publishing.core.write_limiter.try_acquire(
         ("revocations", sender), caller.now_ms, REPORT_QUOTA
     ):
         raise ThrottledError("too many reports", retry_after_ms=REPORT_QUOTA.every_ms)
 
 
-def _build_reply(roster: RosterState, batch: Batch, caller: Caller) -> wire.RevocationsAdopted:
-    get_or_sign_trust_bundle(roster.authority, batch, caller.now)
+def _build_reply(
+    publishing: PublishingState, batch: Batch, caller: Caller
+) -> wire.RevocationsAdopted:
+    get_or_sign_trust_bundle(publishing.authority, batch, caller.now)
     return wire.RevocationsAdopted(
-        roster.ledger.term, roster.node.get_last_bundle_change_sequence()
+        publishing.ledger.term, publishing.node.get_last_bundle_change_sequence()
     )
 
 
-def _require_crl_signed_by_this_ca(roster: RosterState, crl: bytes) -> None:
-    for issuing in list_trusted_issuing_certs(roster.authority):
+def _require_crl_signed_by_this_ca(publishing: PublishingState, crl: bytes) -> None:
+    for issuing in list_trusted_issuing_certs(publishing.authority):
         try:
             if verify_crl(crl, issuing, None) is not None:
                 return
@@ -115,8 +126,13 @@ def _require_crl_signed_by_this_ca(roster: RosterState, crl: bytes) -> None:
 
 @handler(by=Service.ROSTER_SYNC)
 def record_revocation_proof_accepted(
-    roster: RosterState, batch: Batch, _caller: Caller, request: wire.MarkRevocationsReported
+    publishing: PublishingState,
+    batch: Batch,
+    _caller: Caller,
+    request: wire.MarkRevocationsReported,
 ) -> Ack:
     """Record that the primary has accepted this node's evidence of revocations it had lost."""
-    revocation_memory.discard_acknowledged_proof(roster.node, batch, request.proof, request.answer)
+    revocation_memory.discard_acknowledged_proof(
+        publishing.node, batch, request.proof, request.answer
+    )
     return Ack()

@@ -21,7 +21,7 @@ from broker.server.holders.revocation_publishing.certainty import (
     find_doubt,
     list_members_silent_since_restore,
 )
-from broker.server.holders.roster.state import RosterState
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki import ocsp
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.issuer import Issuer
@@ -32,10 +32,10 @@ from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 
 @handler(by=Service.GATEWAY)
 def get_ocsp_response(
-    roster: RosterState, _batch: Batch, caller: Caller, request: GetOCSPResponse
+    publishing: PublishingState, _batch: Batch, caller: Caller, request: GetOCSPResponse
 ) -> OCSPReply:
     """Sign a certificate's status, or say why this node cannot."""
-    node, authority = roster.node, roster.authority
+    node, authority = publishing.node, publishing.authority
     if node.role not in {"primary", "standby"}:
         holders = sorted(node.list_other_ca_key_holders(), key=lambda one: one.role != "primary")
         # The first address of each comes first, so that a dead node's others delay nothing.
@@ -44,25 +44,25 @@ def get_ocsp_response(
     issuers = trust.list_trusted_issuing_certs(authority)
     if not any(ocsp.is_about_issuer(request, issuing) for issuing in issuers):
         return OCSPReply(refusal="unknown-issuer")
-    roster.is_ocsp_used = True
+    publishing.is_ocsp_used = True
     issuer = _find_unlocked_issuer(authority, request)
     revoked_at = _find_revocation_time(authority, request.serial, caller.now)
-    refusal = find_doubt(roster, caller) if revoked_at is None else ""
+    refusal = find_doubt(publishing, caller) if revoked_at is None else ""
     if issuer is not None and not refusal:
         return OCSPReply(ocsp.sign_response(issuer, request, revoked_at, caller.now))
     primary = node.get_remote_primary_endpoint() if node.role == "standby" else None
     return OCSPReply(refusal=refusal or "locked", primary=primary.addresses if primary else ())
 
 
-def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]:
+def iter_ocsp_warnings(publishing: PublishingState, caller: Moment) -> Iterator[Problem]:
     """Warn while OCSP rejects valid certificates for a reason that an operator must end.
 
     The trust page turns the responder on, so the settings do not show that anybody uses it.
     """
-    settings = roster.settings
-    if not (settings.ocsp.enabled and settings.listen.http and roster.is_ocsp_used):
+    settings = publishing.settings
+    if not (settings.ocsp.enabled and settings.listen.http and publishing.is_ocsp_used):
         return
-    if silent := list_members_silent_since_restore(roster):
+    if silent := list_members_silent_since_restore(publishing):
         yield build_problem(
             ProblemCode.OCSP_RECOVERING,
             f"OCSP answers tryLater for valid certificates, because {silent[0]} may know of a lost "
@@ -70,7 +70,7 @@ def iter_ocsp_warnings(roster: RosterState, caller: Moment) -> Iterator[Problem]
             Action(f"certmesh host revoke {silent[0]}", advice="start that host, or if it is gone"),
             silent[0],
         )
-    elif not roster.ledger.is_shared and find_doubt(roster, caller) == "isolated":
+    elif not publishing.ledger.is_shared and find_doubt(publishing, caller) == "isolated":
         yield build_problem(
             ProblemCode.OCSP_ISOLATED,
             "OCSP answers tryLater for valid certificates, because another key holder may be the "

@@ -15,7 +15,7 @@ from broker.server.engine.node import peer_auth
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s, has_reported_since
-from broker.server.holders.roster.state import RosterState
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki import ssh_identities
 from broker.wire import revocation_checks as wire
 from broker.wire.base import Ack
@@ -32,35 +32,35 @@ REPORT_TTL_MS = 10_000
 
 @handler(by=Service.GATEWAY)
 def get_check_state(
-    roster: RosterState, batch: Batch, caller: Caller, request: wire.GetCheckState
+    publishing: PublishingState, batch: Batch, caller: Caller, request: wire.GetCheckState
 ) -> wire.CheckState:
     """Record which CRL the check uses, and return its other inputs if anything has changed.
 
     The bundle's serials arrive before the CRL, and also when the CRL is too large to serve or
     the disk is full.
     """
-    before = get_crl_number_in_use(roster, caller.now_ms)
-    roster.check_report = (request.crl_number, caller.now_ms)
+    before = get_crl_number_in_use(publishing, caller.now_ms)
+    publishing.check_report = (request.crl_number, caller.now_ms)
     if before is None or request.crl_number > before:
         batch.publish(DeploymentsChanged())  # sends a heartbeat now
-    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
-    issuers = trust.list_trusted_issuing_certs(roster.authority)
-    bundle = roster.node.mesh_view.newest_bundle
+    crls = crl.get_or_sign_crls(publishing.authority, batch, caller.now)
+    issuers = trust.list_trusted_issuing_certs(publishing.authority)
+    bundle = publishing.node.mesh_view.newest_bundle
     position = (bundle.head.term, bundle.bundle_sequence) if bundle else ()
     version = f"{crls.number if crls else 0} {position} {zlib.crc32(b''.join(issuers))}"
     if version == request.version:
         return wire.CheckState(version)
     serials = (*bundle.revoked_serials, *bundle.outgrown_serials) if bundle else ()
-    return wire.CheckState(version, issuers, serials, _list_revoked_holders(roster.node))
+    return wire.CheckState(version, issuers, serials, _list_revoked_holders(publishing.node))
 
 
 @handler(by=Service.RENEWAL)
 def report_sites(
-    roster: RosterState, batch: Batch, caller: Caller, request: wire.ReportSites
+    publishing: PublishingState, batch: Batch, caller: Caller, request: wire.ReportSites
 ) -> Ack:
     """A site stays open, also across a restart, until the check has refused a request to it."""
-    before = list_open_sites(roster)
-    roster.sites, roster.sites_until_ms = request, caller.now_ms + SITES_TTL_MS
+    before = list_open_sites(publishing)
+    publishing.sites, publishing.sites_until_ms = request, caller.now_ms + SITES_TTL_MS
     still_open = (site for site in before if site not in request.enforcing)
     if set(after := [*request.admitting, *still_open]) != set(before):
         kept = list(dict.fromkeys(after))[: wire.SITES_MAX]
@@ -68,17 +68,17 @@ def report_sites(
     return Ack()
 
 
-def list_open_sites(roster: RosterState) -> list[str]:
-    return (roster.ledger.get_local_value(LOCAL_OPEN_SITES) or b"").decode().split()
+def list_open_sites(publishing: PublishingState) -> list[str]:
+    return (publishing.ledger.get_local_value(LOCAL_OPEN_SITES) or b"").decode().split()
 
 
 @handler(by=Service.ROSTER_SYNC)
 def get_revoked_holders(
-    roster: RosterState, _batch: Batch, _caller: Caller, _request: wire.GetRevokedHolders
+    publishing: PublishingState, _batch: Batch, _caller: Caller, _request: wire.GetRevokedHolders
 ) -> wire.RevokedHolders:
-    if roster.ledger.is_offline and roster.node.mesh_view.bundle is None:
+    if publishing.ledger.is_offline and publishing.node.mesh_view.bundle is None:
         raise UnavailableError("this host has no trust bundle yet")  # its file must stay as it is
-    return _list_revoked_holders(roster.node)
+    return _list_revoked_holders(publishing.node)
 
 
 def _list_revoked_holders(node: NodeState) -> wire.RevokedHolders:
@@ -96,22 +96,22 @@ def _list_revoked_holders(node: NodeState) -> wire.RevokedHolders:
     return wire.RevokedHolders(tuple(holder_ids[:HOLDERS_MAX]), tuple(people[:BLOCKS_MAX]))
 
 
-def get_crl_number_in_use(roster: RosterState, now_ms: Millis) -> int | None:
+def get_crl_number_in_use(publishing: PublishingState, now_ms: Millis) -> int | None:
     """Return the number of the CRL that this node's check uses, or None if no check is running."""
-    if roster.check_report is None:
+    if publishing.check_report is None:
         return None
-    number, reported_ms = roster.check_report
+    number, reported_ms = publishing.check_report
     return number if now_ms - reported_ms < REPORT_TTL_MS else None
 
 
 @handler(by=Service.CONSOLE, forward=True)
 def list_checking_nodes(
-    roster: RosterState, batch: Batch, caller: Caller, _request: wire.ListCheckingNodes
+    publishing: PublishingState, batch: Batch, caller: Caller, _request: wire.ListCheckingNodes
 ) -> wire.CheckingNodesView:
     """List the nodes whose last heartbeat reported a running check."""
-    node, ledger = roster.node, roster.ledger
+    node, ledger = publishing.node, publishing.ledger
     node.require_active_primary_role()
-    own = get_crl_number_in_use(roster, caller.now_ms)
+    own = get_crl_number_in_use(publishing, caller.now_ms)
     nodes = []
     if own is not None and node.membership:
         entry = wire.CheckingNode(node.host, own, online=True)
@@ -127,7 +127,7 @@ def list_checking_nodes(
             entry = wire.CheckingNode(member.host, presence.check_crl, is_online)
             nodes.append(_add_sites(node, member_id, entry))
     nodes.sort(key=lambda each: (each.crl_number, each.host))
-    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    crls = crl.get_or_sign_crls(publishing.authority, batch, caller.now)
     version = (ledger.term, ledger.get_last_bundle_change_sequence())
     is_current = crls is not None and crls.crl and (crls.term, crls.bundle_sequence) == version
     # A host may have enabled the check after the backup that its last report comes from.

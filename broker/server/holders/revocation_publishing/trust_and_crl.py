@@ -15,7 +15,7 @@ from broker.server.authority.signing import crl, trust
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.holders.roster.state import RosterState
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki.chain import (
     check_issued_by,
     is_newer_certificate,
@@ -32,24 +32,27 @@ READERS = frozenset({Service.CONSOLE, Service.GATEWAY, Service.ROSTER_SYNC})
 
 @handler(by=READERS)
 def get_ca_certificates_and_crls(
-    roster: RosterState, batch: Batch, caller: Caller, _request: wire.GetCACertificatesAndCRLs
+    publishing: PublishingState,
+    batch: Batch,
+    caller: Caller,
+    _request: wire.GetCACertificatesAndCRLs,
 ) -> wire.CACertificatesAndCRLsReply:
     """Return the root, the issuing certificate and the CRLs, omitting CRLs that are too large."""
-    membership = roster.node.membership
+    membership = publishing.node.membership
     if membership is None:
         raise errors.NoMeshError("this host belongs to no mesh")
     issuing, anchors = (
-        crl.get_issuing_certificate_der(roster.authority),
+        crl.get_issuing_certificate_der(publishing.authority),
         trust.read_from_membership(membership),
     )
-    root, crls = anchors.pinned, crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    root, crls = anchors.pinned, crl.get_or_sign_crls(publishing.authority, batch, caller.now)
     next_root = next((other for other in anchors.others if is_newer_certificate(other, root)), b"")
-    retiring = _find_retiring_issuing(roster, anchors)
+    retiring = _find_retiring_issuing(publishing, anchors)
     if crls is None:
         return wire.CACertificatesAndCRLsReply(
             root, issuing, b"", 0, next_root=next_root, retiring_issuing=retiring
         )
-    bundle, omitted_bytes = roster.node.mesh_view.bundle, 0
+    bundle, omitted_bytes = publishing.node.mesh_view.bundle, 0
     if len(crls.crl) + sum(map(len, crls.others)) > PART_BYTES:
         omitted_bytes = len(_encode_crls(crls))
     return wire.CACertificatesAndCRLsReply(
@@ -68,9 +71,11 @@ def get_ca_certificates_and_crls(
     )
 
 
-def _find_retiring_issuing(roster: RosterState, anchors: rollover_phases.TrustAnchors) -> bytes:
+def _find_retiring_issuing(
+    publishing: PublishingState, anchors: rollover_phases.TrustAnchors
+) -> bytes:
     for root in (other for other in anchors.others if is_newer_certificate(anchors.pinned, other)):
-        for issuing in trust.list_trusted_issuing_certs(roster.authority):
+        for issuing in trust.list_trusted_issuing_certs(publishing.authority):
             with suppress(ValueError):
                 check_issued_by(parse_der_certificate(issuing), parse_der_certificate(root))
                 return issuing
@@ -79,14 +84,14 @@ def _find_retiring_issuing(roster: RosterState, anchors: rollover_phases.TrustAn
 
 @handler(by=READERS)
 def get_crl_chunk(
-    roster: RosterState, batch: Batch, caller: Caller, request: wire.GetCRLChunk
+    publishing: PublishingState, batch: Batch, caller: Caller, request: wire.GetCRLChunk
 ) -> wire.CRLChunk:
     """Return the next part of the CRLs that `get_ca_certificates_and_crls` omitted.
 
     Raises:
         BusyError: A newer CRL has been signed in the meantime.
     """
-    crls = crl.get_or_sign_crls(roster.authority, batch, caller.now)
+    crls = crl.get_or_sign_crls(publishing.authority, batch, caller.now)
     if crls is None or crls.number != request.crl_number:
         raise errors.BusyError(
             "a newer revocation list was signed during the transfer", retry_after_ms=100
@@ -100,7 +105,7 @@ def _encode_crls(crls: crl.StoredCRL) -> bytes:
 
 @handler(by=Service.ROSTER_SYNC)
 def install_crl(
-    roster: RosterState, batch: Batch, caller: Caller, request: wire.InstallCRL
+    publishing: PublishingState, batch: Batch, caller: Caller, request: wire.InstallCRL
 ) -> wire.CRLInstalled:
     """Store CRLs that a worker fetched, so that this node can serve them too.
 
@@ -109,10 +114,10 @@ def install_crl(
             has different content under the same number.
         MalformedMessageError: A part arrived out of order.
     """
-    membership = roster.node.membership
+    membership = publishing.node.membership
     if membership is None:
         raise errors.NoMeshError("this host belongs to no mesh")
-    received, roster.partial_crls = roster.partial_crls, b""
+    received, publishing.partial_crls = publishing.partial_crls, b""
     if request.after > len(received):
         raise errors.MalformedMessageError("a part of the revocation lists arrived out of order")
     combined = received[: request.after] + request.lists
@@ -121,8 +126,8 @@ def install_crl(
             f"the revocation lists exceed {wire.CRLS_BYTES_MAX} bytes"
         )
     if request.more:
-        roster.partial_crls = combined
+        publishing.partial_crls = combined
         return wire.CRLInstalled(0, changed=False)
     return crl.install_fetched_crls(
-        roster.authority, batch, caller.now, replace(request, lists=combined)
+        publishing.authority, batch, caller.now, replace(request, lists=combined)
     )

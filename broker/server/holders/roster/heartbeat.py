@@ -400,7 +400,7 @@ def prepare_heartbeat(
         deployments_for=outdated,
         copies=node.own_copies,
         reporter=roster.on_heartbeat_sent(caller.now_ms) if targets else None,
-        check_crl=proxy_checks.get_crl_number_in_use(roster, caller.now_ms),
+        check_crl=proxy_checks.get_crl_number_in_use(roster.publishing, caller.now_ms),
         sessions=sessions.list_people(roster, caller.now_ms),
     )
 

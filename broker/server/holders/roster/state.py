@@ -17,11 +17,11 @@ from broker.server.engine.node.state import NodeState
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.holders.renewal.state import RenewalState
 from broker.server.holders.revocation_publishing.positions import RevocationPositions
+from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.ledger.rows import MemberRow
 from broker.wire.backup_copies import CopyOffer, CopyReport
 from broker.wire.dashboard import DashboardSession
 from broker.wire.reporters import ReporterStatus, TargetOffer
-from broker.wire.revocation_checks import ReportSites
 from broker.wire.roster import RecordHeartbeat
 
 
@@ -30,16 +30,9 @@ class RosterState(Subsystem):
 
     Attributes:
         prune_queue: Member IDs still to be checked by `prune_departed_members`.
-        partial_crls: The parts received so far of CRLs that span several messages.
-        check_report: The CRL number that the revocation check last reported using, and when.
-        sites: The last test of the check's sites, which counts until `sites_until_ms`.
-        revocation_positions: The revocations that every host should have by now.
-        unenforced_hosts: The hosts that lacked one of those when they were last checked.
-        enforcement_after: The host name after which that check continues.
         revoked_names: All revocations so far, read only while a dashboard session is in use.
         sessions: What the console last reported, which counts until `sessions_until_ms`.
         announced_people: Who had a session when that last caused a heartbeat.
-        is_ocsp_used: Whether a client has asked about this CA since the broker started.
     """
 
     core: CoreState
@@ -50,6 +43,7 @@ class RosterState(Subsystem):
     audit: AuditState
     enrollment: EnrollmentState
     renewal: RenewalState
+    publishing: PublishingState
     answer_copy_report: Callable[[MemberRow, CopyReport, UnixSeconds], CopyOffer | None] = (
         lambda *_: None
     )
@@ -59,15 +53,7 @@ class RosterState(Subsystem):
     on_heartbeat_sent: Callable[[Millis], ReporterStatus | None] = lambda _: None
     on_heartbeat_answered: Callable[..., None] = lambda *_, **__: None
     prune_queue: deque[str] = msgspec.field(default_factory=deque)
-    partial_crls: bytes = b""
-    check_report: tuple[int, Millis] | None = None
-    sites: ReportSites = ReportSites()
-    sites_until_ms: int = 0
-    revocation_positions: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
-    unenforced_hosts: tuple[str, ...] = ()
-    enforcement_after: str = ""
     revoked_names: RevocationPositions = msgspec.field(default_factory=RevocationPositions)
     sessions: tuple[DashboardSession, ...] = ()
     sessions_until_ms: int = 0
     announced_people: tuple[str, ...] = ()
-    is_ocsp_used: bool = False

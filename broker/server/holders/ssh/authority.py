@@ -52,7 +52,9 @@ def get_ssh_trust_view(
     )
     if reason := _find_doubt(roster, bundle, caller):
         is_accepted = not roster.node.get_membership_rejection_reason()
-        is_advisory = is_accepted and certainty.is_only_missing_contact(roster, caller.now_ms)
+        is_advisory = is_accepted and certainty.is_only_missing_contact(
+            roster.publishing, caller.now_ms
+        )
         view = replace(view, doubt=reason, is_doubt_advisory=is_advisory)
     if not (pins := view.list_replaced_pins()) or roster.ledger.is_offline:
         return view
@@ -66,7 +68,7 @@ def _find_doubt(roster: RosterState, bundle: TrustBundleContents, caller: Caller
     if node.get_membership_rejection_reason():
         return "the mesh no longer accepts this host"
     if node.is_active_primary:
-        return _PRIMARY_DOUBTS.get(certainty.find_doubt(roster, caller), "")
+        return _PRIMARY_DOUBTS.get(certainty.find_doubt(roster.publishing, caller), "")
     if (primary := node.get_remote_primary_endpoint()) is None:
         return "this host knows of no primary"
     view = node.mesh_view

@@ -98,8 +98,8 @@ def collect(
         warnings = [p for p in warnings if p.code != ProblemCode.CA_ROLLOVER_UNFINISHED] + stolen
     if health.node.role == "primary":
         warnings.extend(hosts.iter_problems(health, at.now))
-        warnings.extend(iter_ocsp_warnings(health.roster, at))
-        unenforced = iter_enforcement_warnings(health.roster, at)
+        warnings.extend(iter_ocsp_warnings(health.roster.publishing, at))
+        unenforced = iter_enforcement_warnings(health.roster.publishing, at)
         warnings.extend(hosts.excuse_if_often_off(health.node, p, at.now) for p in unenforced)
         warnings.extend(root_key.iter_problems(health.authority))
         warnings.extend(shared_names.iter_warnings(health.node))

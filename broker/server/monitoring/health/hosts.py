@@ -67,8 +67,8 @@ def build_report(health: HealthState, at: Moment) -> HostReport:
         is_stalled=bool(checkers) and checkers <= {problem.subject for problem in lasting},
         problems=tuple(problems),
         audience=settings.notify.recipients_checksum if problems and can_notify else "",
-        has_verified_sites=at.now_ms < health.roster.sites_until_ms
-        and set() < set(saved.check.sites) <= set(health.roster.sites.enforcing),
+        has_verified_sites=at.now_ms < health.roster.publishing.sites_until_ms
+        and set() < set(saved.check.sites) <= set(health.roster.publishing.sites.enforcing),
         has_open_site=any(problem.code == Code.CHECK_BYPASSED for problem in lasting),
         ssh=health.node.own_certificate.ssh if health.node.role == "primary" else None,
         has_hooks=_has_deploy_hooks(health, saved),
@@ -95,20 +95,20 @@ def _has_deploy_hooks(health: HealthState, saved: Settings) -> bool:
 
 def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
     saved = _read_settings(health, at)
-    admitting = set(health.roster.sites.admitting)
+    admitting = set(health.roster.publishing.sites.admitting)
     with suppress(MeshError):  # the ledger's failure has its own problem
-        admitting.update(list_open_sites(health.roster) if saved.check.sites else ())
+        admitting.update(list_open_sites(health.roster.publishing) if saved.check.sites else ())
     for site in saved.check.sites:
         name = site.removeprefix("tcp://")
-        if site in admitting and site not in health.roster.sites.failing:
+        if site in admitting and site not in health.roster.publishing.sites.failing:
             text = f"{name} admits revoked certificates, because its proxy does not ask the check"
-            if site not in health.roster.sites.admitting:
+            if site not in health.roster.publishing.sites.admitting:
                 text = f"{name} has admitted a revoked certificate, and not asked the check since"
             yield build_problem(Code.CHECK_BYPASSED, text, Action("certmesh doctor"), name)
-        elif site in health.roster.sites.failing:
+        elif site in health.roster.publishing.sites.failing:
             text = f"{name} does not answer, or refuses without the revocation check's verdict"
             yield build_problem(Code.CHECK_UNVERIFIED, text, Action("certmesh doctor"), name)
-    report, address = health.roster.check_report, saved.listen.check
+    report, address = health.roster.publishing.check_report, saved.listen.check
     silent_ms = at.now_ms - max(report[1] if report else 0, health.saved_ms)
     if address and health.processes.programs and silent_ms > CHECK_SILENCE_MS:
         text = f"the revocation check does not run at {address}, so its sites refuse all clients"

@@ -37,7 +37,7 @@ def predict(
         pauses_ocsp=mode == "caretaker" and settings.ocsp.enabled and bool(settings.listen.http),
         needs_database=status.node.ledger.is_shared,
         database_host=database_host,
-        is_ocsp_used=status.roster.is_ocsp_used,
+        is_ocsp_used=status.roster.publishing.is_ocsp_used,
         succession=predict_succession(rules, lines, mode, database_host),
         obstacles=tuple(_iter_obstacles(status.node, lines)),
     )

@@ -76,7 +76,9 @@ def stall_replication(mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch) -> N
 def list_warned_hosts(mesh: InProcessMesh, later_s: int, on: str = "atlas") -> list[str]:
     moment = Tick(now=wall_clock_s() + later_s, now_ms=boottime_ms())
     roster = mesh[on].broker.subsystems.roster
-    return [one.subject for one in lagging_hosts.iter_enforcement_warnings(roster, moment)]
+    return [
+        one.subject for one in lagging_hosts.iter_enforcement_warnings(roster.publishing, moment)
+    ]
 
 
 @pytest.mark.parametrize(

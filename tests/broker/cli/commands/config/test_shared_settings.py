@@ -20,7 +20,7 @@ ADD = ("notify", "add", "webhook", URL, "--no-test", "--json")
 @pytest.fixture(autouse=True)
 def _ports_open_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """No workers run here, so do not wait for their ports."""
-    for module in ("guests.acme", "certificates.trust_page", "monitoring.dashboard"):
+    for module in ("acme", "trust.page", "dashboard"):
         monkeypatch.setattr(f"broker.cli.commands.{module}.accepts_tcp_connections", bool)
 
 

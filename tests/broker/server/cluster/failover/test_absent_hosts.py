@@ -52,7 +52,7 @@ def shut_down(mesh: InProcessMesh, host: str) -> None:
 
 def doubt(node: InProcessNode) -> str:
     moment = Tick(now_ms=boottime_ms(), now=wall_clock_s())
-    return find_doubt(node.broker.subsystems.roster, moment)
+    return find_doubt(node.broker.subsystems.roster.publishing, moment)
 
 
 def switch_member_on_briefly(mesh: InProcessMesh) -> None:

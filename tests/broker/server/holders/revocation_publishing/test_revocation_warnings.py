@@ -17,7 +17,9 @@ def test_hosts_are_checked_in_pages_and_named_until_they_catch_up(make_mesh, mon
     def check():
         later = Tick(boottime_ms(), wall_clock_s() + lagging_hosts.GRACE_S)
         roster = mesh["atlas"].broker.subsystems.roster
-        return [one.subject for one in lagging_hosts.iter_enforcement_warnings(roster, later)]
+        return [
+            one.subject for one in lagging_hosts.iter_enforcement_warnings(roster.publishing, later)
+        ]
 
     assert check() == ["birch"]
     assert check() == check() == ["birch", "cedar"]

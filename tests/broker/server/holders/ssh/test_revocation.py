@@ -106,7 +106,7 @@ def test_report_from_before_a_restore_does_not_clear_a_host(make_mesh: MakeMesh)
     atlas = restore()
     assert revoke_user(atlas, "bob", force=True).away == ("nas",)
     later = Tick(now=wall_clock_s() + GRACE_S, now_ms=boottime_ms())
-    (problem,) = iter_enforcement_warnings(atlas.broker.subsystems.roster, later)
+    (problem,) = iter_enforcement_warnings(atlas.broker.subsystems.roster.publishing, later)
     assert problem.subject == "nas"
     assert atlas.ask(Service.CONSOLE, ListCheckingNodes(), CheckingNodesView).unreported == ("nas",)
 

@@ -1,0 +1,1 @@
+"""`broker.demo` is now `broker.cli.demo`."""

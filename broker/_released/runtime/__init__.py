@@ -1,0 +1,1 @@
+"""`broker.runtime` is now `broker.common.runtime`."""
