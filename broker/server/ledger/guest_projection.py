@@ -54,7 +54,7 @@ _KEYS_OF_GUEST = "SELECT key_hash FROM guest_certificates WHERE guest_id = ?"
 def apply_guest_created(
     db: Connection, fact: facts.GuestCreated, ctx: sql_common.JournalRowContext
 ) -> None:
-    """Insert a guest, as revoked if it or its owner has already been revoked."""
+    """Insert a guest, as revoked if it or its host has already been revoked."""
     names, below = (
         sql_common.encode_json_column(fact.names),
         sql_common.encode_json_column(fact.below),
@@ -131,7 +131,7 @@ def apply_guest_revoked(
 def revoke_guests_owned_by_member(
     db: Connection, member_id: str, reason: str, ctx: sql_common.JournalRowContext
 ) -> None:
-    """Revoke the guests owned by a revoked member."""
+    """Revoke the services of a revoked member."""
     owned = "SELECT guest_id FROM guests WHERE owner = ? AND owner <> '' AND revoked_at IS NULL"
     for (guest_id,) in db.execute(owned, (member_id,)).fetchall():
         _revoke_guest(db, guest_id, reason, ctx)

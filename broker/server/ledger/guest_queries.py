@@ -89,7 +89,7 @@ class GuestQueries(Store):
         statement = _REVOKED_PAGE if revoked else _PAGE
         return [_to_guest_row(row) for row in self._fetch_all(statement, (*after, limit))]
 
-    def list_guests_owned_by_member(self, member_id: str) -> list[GuestRow]:
+    def list_services_of_member(self, member_id: str) -> list[GuestRow]:
         """Return the active guests that a member owns."""
         return [_to_guest_row(row) for row in self._fetch_all(_OWNED, (member_id,))]
 
@@ -99,16 +99,16 @@ class GuestQueries(Store):
     def find_service(self, member_id: str, name: str) -> GuestRow | None:
         """Return a member's active service, by its name on that host or by its label."""
         guest = self.find_active_guest_by_label(name)
-        if guest is not None and guest.owner == member_id:
+        if guest is not None and guest.host_id == member_id:
             return guest
-        owned = self.list_guests_owned_by_member(member_id)
+        owned = self.list_services_of_member(member_id)
         return next((one for one in owned if one.service == name), None)
 
     def list_services_with_lifetime(self, lifetime_s: int, limit: int) -> list[GuestRow]:
         return [_to_guest_row(row) for row in self._fetch_all(_BY_LIFETIME, (lifetime_s, limit))]
 
     def list_granted_services(self) -> set[tuple[str, str]]:
-        """Return the owner's member ID and the name of each active service."""
+        """Return the host's member ID and the name of each active service."""
         return {(row[0], get_service_name(row[1])) for row in self._fetch_all(_SERVICES)}
 
     def list_guests_granted_name(self, name: str) -> list[GuestRow]:
@@ -197,16 +197,26 @@ def _to_guest_row_or_none(row: tuple[Any, ...] | None) -> GuestRow | None:
 
 
 def _to_guest_row(row: tuple[Any, ...]) -> GuestRow:
-    guest_id, label, names, use, lifetime_s, owner, below, created_at, revoked_at, reason, stamp = (
-        row
-    )
+    (
+        guest_id,
+        label,
+        names,
+        use,
+        lifetime_s,
+        host_id,
+        below,
+        created_at,
+        revoked_at,
+        reason,
+        stamp,
+    ) = row
     return GuestRow(
         guest_id=guest_id,
         label=label,
         names=decode_string_list_column(names),
         use=use,
         lifetime_s=lifetime_s,
-        owner=owner,
+        host_id=host_id,
         below=decode_string_list_column(below),
         created_at=UnixSeconds(created_at),
         revoked_at=None if revoked_at is None else UnixSeconds(revoked_at),

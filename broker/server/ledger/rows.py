@@ -191,9 +191,9 @@ class WorkerGrantRow(msgspec.Struct, frozen=True):
 class GuestRow(msgspec.Struct, frozen=True):
     """A certificate holder that runs no node, and the names granted to it.
 
-    Subdomains of the domains in `below` require an ACME challenge. `owner` is the member that
-    renews it, if any. `revoked_at` is None while it is active. `stamp` is the logical timestamp of
-    its creation.
+    Subdomains of the domains in `below` require an ACME challenge. `host_id` is the member
+    that renews it, if any. `revoked_at` is None while it is active. `stamp` is the logical
+    timestamp of its creation.
     """
 
     guest_id: str
@@ -201,7 +201,7 @@ class GuestRow(msgspec.Struct, frozen=True):
     names: tuple[str, ...]
     use: GuestUse
     lifetime_s: int
-    owner: str
+    host_id: str
     below: tuple[str, ...]
     created_at: UnixSeconds
     revoked_at: UnixSeconds | None = None
@@ -217,8 +217,13 @@ class GuestRow(msgspec.Struct, frozen=True):
         return get_service_name(self.label)
 
     @property
+    def is_service(self) -> bool:
+        """Whether a member deploys its certificate. Any other guest is a device."""
+        return bool(self.host_id)
+
+    @property
     def is_server_of_member(self) -> bool:
-        return bool(self.owner) and self.use == "server"
+        return self.is_service and self.use == "server"
 
 
 class GuestCertificateRow(msgspec.Struct, frozen=True):

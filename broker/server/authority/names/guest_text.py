@@ -31,5 +31,5 @@ def format_command(ledger: Ledger, guest: GuestRow, action: Action, name: str = 
 
 
 def get_host(ledger: Ledger, guest: GuestRow) -> str:
-    owner = ledger.member(guest.owner) if guest.owner else None
-    return owner.host if owner else ""
+    member = ledger.member(guest.host_id) if guest.is_service else None
+    return member.host if member else ""

@@ -141,7 +141,7 @@ def require_member_names_unused(
 def is_shared_with_own_service(ledger: Ledger, host: str, claim: NameClaim) -> bool:
     """Return whether a member has this name already, so that it keeps it when it joins again."""
     member, guest = ledger.member_by_host(host), ledger.get_guest(claim.holder_id)
-    if member is None or guest is None or guest.owner != member.member_id:
+    if member is None or guest is None or guest.host_id != member.member_id:
         return False
     return claim.name in (*member.sans, *member.endpoint.addresses, f"{host}.{MDNS_DOMAIN}")
 

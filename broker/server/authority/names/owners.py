@@ -70,7 +70,7 @@ def list_active(ledger: Ledger, kind: AccessKind, now: int, name: str = "") -> l
 def _list_ids(ledger: Ledger, kind: AccessKind, now: int, text: str) -> Iterable[tuple[str, str]]:
     """Return the names and IDs of at least those credentials whose name contains `text`."""
     if kind == AccessKind.DEVICE:
-        return [(g.label, g.guest_id) for g in ledger.search_active_guests(text) if not g.owner]
+        return [(g.label, g.guest_id) for g in ledger.search_active_guests(text) if not g.host_id]
     if kind == AccessKind.TOKEN:
         return [(row.name, row.token_id) for row in ledger.list_active_api_tokens(now)]
     # A key outlives its certificates, because it may also be in authorized_keys.

@@ -50,7 +50,7 @@ def may_share(ledger: Ledger, guest: GuestRow, name: str, other: NameClaim) -> b
     if other.basis == "granted":
         service = ledger.get_guest(other.holder_id)
         return service is not None and service.is_server_of_member
-    return other.holder_id == guest.owner
+    return other.holder_id == guest.host_id
 
 
 def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> list[SharedName]:
@@ -77,17 +77,22 @@ def _iter_sharings(
     node: NodeState, guest: GuestRow, names: Iterable[str], now: int
 ) -> Iterator[SharedName]:
     ledger, mesh = node.ledger, node.require_key_holder_role()
-    owner = ledger.member(guest.owner)
-    assert owner is not None
+    service_host = ledger.member(guest.host_id)
+    assert service_host is not None
     for name in names:
         claim = NameClaim("granted", guest.guest_id, guest.label, name)
         others = list(name_registry.find_conflicting_name_claims(ledger, mesh, claim, now))
-        if name in owner.endpoint.addresses or any(not other.is_guest for other in others):
-            yield SharedName(name, owner, "", owner.role != "member" or bool(owner.nominated))
+        if name in service_host.endpoint.addresses or any(not other.is_guest for other in others):
+            yield SharedName(
+                name,
+                service_host,
+                "",
+                service_host.role != "member" or bool(service_host.nominated),
+            )
         for other in others:
             service = ledger.get_guest(other.holder_id)
-            if service is not None and (member := ledger.member(service.owner)) is not None:
-                yield SharedName(name, member, service.service, service.owner != guest.owner)
+            if service is not None and (member := ledger.member(service.host_id)) is not None:
+                yield SharedName(name, member, service.service, service.host_id != guest.host_id)
 
 
 def require_consent(found: list[SharedName], *, share: bool) -> tuple[str, ...]:
@@ -101,7 +106,7 @@ def require_consent(found: list[SharedName], *, share: bool) -> tuple[str, ...]:
 
 def require_none_with_services(ledger: Ledger, member: MemberRow) -> None:
     """Raise `NameNotAllowedError` if a future key holder shares a name with its own service."""
-    for guest in ledger.list_guests_owned_by_member(member.member_id):
+    for guest in ledger.list_services_of_member(member.member_id):
         if names := set(guest.names) & {*member.sans, *member.endpoint.addresses}:
             sharing = SharedName(min(names), member, "", needs_consent=True)
             raise NameNotAllowedError(

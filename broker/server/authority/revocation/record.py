@@ -76,8 +76,8 @@ def revoke_guest(ledger: Ledger, batch: Batch, guest: GuestRow, reason: str, act
     A recovery or a merge must not use this, because the host may have a later grant's certificate.
     """
     record_revocation(ledger, batch, GuestRevoked(guest.guest_id, guest.label, reason), actor)
-    if guest.owner and guest.is_active:
-        used = unknown_certificates.list_deployed(ledger, guest.owner, batch.now, guest.service)
+    if guest.is_service and guest.is_active:
+        used = unknown_certificates.list_deployed(ledger, guest.host_id, batch.now, guest.service)
         revoke_unrecorded(ledger, batch, used, guest.label, actor)
 
 

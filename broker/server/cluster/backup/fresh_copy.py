@@ -134,7 +134,7 @@ def _classify_certificate(backups: BackupState, issued: GuestCertificateIssued) 
     guest = backups.ledger.get_guest(issued.guest_id)
     if guest is None or issued.way in MANUAL_ISSUE_METHODS:
         return Urgency.MINUTE
-    if guest.owner and len(backups.ledger.guest_certificates(guest.guest_id, 2)) == 1:
+    if guest.is_service and len(backups.ledger.guest_certificates(guest.guest_id, 2)) == 1:
         return Urgency.MINUTE  # an operator has just added this service
     return Urgency.HOUR if guest.use == "client" else Urgency.DAY
 

@@ -386,12 +386,12 @@ def _prune_backups(newest: Path, keep: int) -> tuple[str, ...]:
     """Delete all but the newest `keep` backups of this node. 0 keeps all."""
     if not keep:
         return ()
-    series, owner = newest.name.rpartition("-")[0], _read_backup_mesh_id_and_host(newest)
+    series, origin = newest.name.rpartition("-")[0], _read_backup_mesh_id_and_host(newest)
     # Nodes may share the directory, and one host name may be a prefix of another.
     paths = [
         path
         for path in newest.parent.glob(f"{series}-*{SUFFIX}")
-        if _read_backup_mesh_id_and_host(path) == owner
+        if _read_backup_mesh_id_and_host(path) == origin
     ]
     old = [path for path in sorted(paths, reverse=True)[keep:] if path != newest]
     for path in old:

@@ -104,12 +104,12 @@ def _find_claim_conflicts(
 
 def _find_guest_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict]:
     guests = ledger.list_active_guests_by_label(label)
-    owners = {guest.guest_id: guest.owner for guest in guests if guest.is_server_of_member}
+    service_hosts = {guest.guest_id: guest.host_id for guest in guests if guest.is_server_of_member}
     claims = [name_registry.NameClaim("granted", guest.guest_id, label, label) for guest in guests]
     if (member := ledger.member_by_host(label)) is not None:
         claims.append(name_registry.NameClaim("host", member.member_id, label, label))
     for claim, other in combinations(claims, 2):
-        one, two = owners.get(claim.holder_id), owners.get(other.holder_id)
+        one, two = service_hosts.get(claim.holder_id), service_hosts.get(other.holder_id)
         if one is None or two is None or one == two:  # each host can have a service of this name
             yield claim, other
 

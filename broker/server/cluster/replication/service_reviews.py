@@ -22,7 +22,7 @@ def describe(
         found = ledger.list_active_guests_by_label(row.subject)
     else:
         return None
-    if not found or not all(one.owner for one in found):
+    if not found or not all(one.host_id for one in found):
         return None
     service, hosts = found[0], {guest_text.get_host(ledger, one) for one in found}
     host = min(hosts) if len(hosts) == 1 else "HOST"

@@ -196,7 +196,7 @@ def list_missing_from_roster(node: NodeState, now: int) -> tuple[str, ...]:
         host
         for host, (member_id, at) in node.unknown_peers.items()
         if now - at < UNKNOWN_PEER_TTL_S
-        and ((owner := node.ledger.member_by_host(host)) is None or owner.joined_at < at)
+        and ((namesake := node.ledger.member_by_host(host)) is None or namesake.joined_at < at)
         and (node.ledger.member(member_id) is None or has_lost_renewal(node, host))
     )
 
@@ -406,8 +406,8 @@ def _reject_lost_namesake(node: NodeState, peer: AuthenticatedPeer) -> None:
 
 
 def _is_name_taken(node: NodeState, peer: AuthenticatedPeer) -> bool:
-    owner = node.ledger.member_by_host(peer.host)
-    return owner is not None and owner.member_id != peer.member_id
+    namesake = node.ledger.member_by_host(peer.host)
+    return namesake is not None and namesake.member_id != peer.member_id
 
 
 def _check_not_revoked_in_roster(node: NodeState, peer: AuthenticatedPeer) -> None:

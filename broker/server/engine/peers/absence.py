@@ -14,7 +14,7 @@ def is_off_without_duties(node: NodeState, member_id: str, now: UnixSeconds) -> 
         return False
     if node.deployments.get(member_id) is not None:
         return True
-    return all(one.use == "client" for one in node.ledger.list_guests_owned_by_member(member_id))
+    return all(one.use == "client" for one in node.ledger.list_services_of_member(member_id))
 
 
 def can_renew_later(node: NodeState, member_id: str, now: UnixSeconds) -> bool:

@@ -78,5 +78,5 @@ def _iter_services(
     selection = CertificateFilter(kinds=(HolderKind.SERVICE,), state="active", expired_at=before)
     for issued in ledger.list_certificates(selection, UNREPORTED_MAX):
         guest = ledger.get_guest(issued.holder_id)
-        if guest is not None and issued.not_after < before and reports.get(guest.owner) is None:
-            yield DeployedExpiry(issued.not_after, guest.owner, guest.service)
+        if guest is not None and issued.not_after < before and reports.get(guest.host_id) is None:
+            yield DeployedExpiry(issued.not_after, guest.host_id, guest.service)

@@ -11,7 +11,9 @@ from broker.wire.facts import GuestCreated, GuestNamesChanged
 
 
 def follows_policy(ledger: Ledger, guest: GuestRow) -> bool:
-    records = ledger.list_name_and_account_change_records(guest.guest_id) if guest.owner else []
+    records = (
+        ledger.list_name_and_account_change_records(guest.guest_id) if guest.is_service else []
+    )
     for _, _, fact in reversed(records):
         # A choice with another lifetime was overwritten, by a merge or by an older primary.
         if (
@@ -25,7 +27,7 @@ def follows_policy(ledger: Ledger, guest: GuestRow) -> bool:
 
 def get_lifetime_s(ledger: Ledger, guest: GuestRow) -> int:
     """Return the lifetime of the next certificate of a service or device."""
-    if not guest.owner or (mesh := ledger.mesh()) is None:
+    if not guest.is_service or (mesh := ledger.mesh()) is None:
         return guest.lifetime_s
     policy_s = min(mesh.policy.leaf_lifetime_s, GUEST_LIFETIME_S_MAX)
     is_policy = policy_s == guest.lifetime_s or follows_policy(ledger, guest)

@@ -106,17 +106,19 @@ def combine_work_sources(
     """Combine two sources of work for one service. Items of the first have priority."""
     (service, urgent), (_, other) = first, second
 
-    def owner(grant: WorkLease) -> BoundLeasableWorkCallbacks:
+    def get_source(grant: WorkLease) -> BoundLeasableWorkCallbacks:
         return urgent if isinstance(grant.item, urgent.kinds) else other
 
     return service, BoundLeasableWorkCallbacks(
         (*urgent.kinds, *other.kinds),
         lambda caller: chain(urgent.offers(caller), other.offers(caller)),
-        lambda batch, caller, grant, result: owner(grant).on_result(batch, caller, grant, result),
+        lambda batch, caller, grant, result: get_source(grant).on_result(
+            batch, caller, grant, result
+        ),
         lambda caller: min(urgent.next_poll_ms(caller), other.next_poll_ms(caller)),
         lambda caller: urgent.has_local_work(caller) or other.has_local_work(caller),
-        lambda batch, caller, grant: owner(grant).on_leased(batch, caller, grant),
-        lambda batch, caller, grant: owner(grant).on_released(batch, caller, grant),
+        lambda batch, caller, grant: get_source(grant).on_leased(batch, caller, grant),
+        lambda batch, caller, grant: get_source(grant).on_released(batch, caller, grant),
     )
 
 

@@ -121,7 +121,7 @@ def _iter_hosts_and_services(ledger: Ledger, names: _Names) -> Iterator[wire.Acc
     guests = {g.label: g for name in names.searched for g in ledger.search_active_guests(name)}
     for label, guest in guests.items():
         is_similar = guest.use == "client" and _has_any_name(label, names)
-        if guest.owner and (label in names.verified or is_similar):
+        if guest.is_service and (label in names.verified or is_similar):
             kind = AccessKind.SERVICE
             command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
             yield wire.Access(KIND_NOUNS[kind], label, command, kind=kind, match=names.match(label))

@@ -169,7 +169,7 @@ def _find_guest_granted_all_names(acme: ACMEState, names: tuple[str, ...]) -> Gu
     This lets an ACME client that lost its account reuse its guest record.
     """
     for guest in acme.ledger.list_guests_granted_name(names[0]):
-        if not guest.owner and guest.use == "server" and set(names) <= set(guest.names):
+        if not guest.is_service and guest.use == "server" and set(names) <= set(guest.names):
             return guest
     return None
 
@@ -182,7 +182,7 @@ def check_names_for_new_guest(acme: ACMEState, names: tuple[str, ...], now: Unix
         names=names,
         use="server",
         lifetime_s=GUEST_ACME_LIFETIME_S,
-        owner="",
+        host_id="",
         below=(),
         created_at=now,
     )

@@ -57,7 +57,7 @@ def create_guest_eab_credentials(
             label=request.label, names=names, lifetime_s=lifetime_s, below=below
         )
         guest = create_guest(acme.guests, batch, caller, params, request.operator)
-    elif guest.owner or guest.use != "server":
+    elif guest.is_service or guest.use != "server":
         raise ConflictError(
             f"{guest.label} is a client or service certificate and cannot use ACME",
             hint="use a different label",

@@ -100,7 +100,7 @@ def _find_guest_that_validated_names(acme: ACMEState, names: tuple[str, ...]) ->
     domains = set(normalize_acme_challenge_domains(names))
     for label in list_guest_label_candidates(acme, names):
         guest = acme.ledger.find_active_guest_by_label(label)
-        if guest is None or guest.owner or guest.names or guest.use != "server":
+        if guest is None or guest.is_service or guest.names or guest.use != "server":
             continue
         if set(guest.below) == domains:
             return guest

@@ -65,16 +65,16 @@ def find_overdue_guests(node: NodeState, now: UnixSeconds) -> tuple[OverdueGuest
 def is_needed(node: NodeState, row: inventory.InventoryRow, now: UnixSeconds) -> bool:
     """Return False for a service whose host is off and renews it later."""
     service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
-    return service is None or not absence.can_renew_later(node, service.owner, now)
+    return service is None or not absence.can_renew_later(node, service.host_id, now)
 
 
 def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
     service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
-    owner = node.ledger.member(service.owner) if service is not None else None
-    if service is not None and owner is not None:
-        if node.deployments.get(owner.member_id) is not None:
-            return Action(f"certmesh cert renew {service.service}", owner.host)
-        return Action(f"certmesh cert show {service.service}@{owner.host}")
+    member = node.ledger.member(service.host_id) if service is not None else None
+    if service is not None and member is not None:
+        if node.deployments.get(member.member_id) is not None:
+            return Action(f"certmesh cert renew {service.service}", member.host)
+        return Action(f"certmesh cert show {service.service}@{member.host}")
     if not row.is_current:
         return Action(
             f"certmesh device probe {row.holder}", advice="install its newest certificate, then run"

@@ -32,7 +32,7 @@ ID_BYTES = 16
 class NewGuestParams(msgspec.Struct, frozen=True):
     """The label, names and certificate options for a new certificate holder without a node.
 
-    A `lifetime_s` of 0 means one year, or the policy's for a service, which has an `owner`.
+    A `lifetime_s` of 0 means one year, or the policy's for a service, which has a `host_id`.
     Subdomains of the domains in `below` require an ACME challenge. `share` is an operator's consent
     to shared names.
     """
@@ -41,7 +41,7 @@ class NewGuestParams(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
     use: GuestUse = "server"
     lifetime_s: int = 0
-    owner: str = ""
+    host_id: str = ""
     below: tuple[str, ...] = ()
     share: bool = False
 
@@ -66,10 +66,10 @@ def create_guest(
         names=guest.names,
         use=guest.use,
         lifetime_s=guest.lifetime_s,
-        owner=guest.owner,
+        owner=guest.host_id,
         below=guest.below,
         shared=shared_names.require_consent(sharings, share=params.share),
-        follows_policy=bool(params.owner) and not params.lifetime_s,
+        follows_policy=bool(params.host_id) and not params.lifetime_s,
     )
     batch.append(fact, operator)
     return guest
@@ -78,8 +78,8 @@ def create_guest(
 def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) -> GuestRow:
     """Return the row that `create_guest` would register, after checking its label and names."""
     mesh = guests.node.require_active_primary_role()
-    if params.owner and (owner := guests.ledger.member(params.owner)):
-        label = choose_service_label(guests, params.label, owner, params.use)
+    if params.host_id and (member := guests.ledger.member(params.host_id)):
+        label = choose_service_label(guests, params.label, member, params.use)
     else:
         label = require_available_guest_label(guests, params.label)
     names = tuple(dict.fromkeys(canonicalize_sans(params.names)))
@@ -91,14 +91,14 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
             hint=f"add --name, such as --name {params.label}.{mesh.domain}",
             reason=Reason.GUEST_NEEDS_NAME,
         )
-    default_s = mesh.policy.leaf_lifetime_s if params.owner else GUEST_LIFETIME_S
+    default_s = mesh.policy.leaf_lifetime_s if params.host_id else GUEST_LIFETIME_S
     guest = GuestRow(
         guest_id=guests.core.random_bytes(ID_BYTES).hex(),
         label=label,
         names=names,
         use=params.use,
         lifetime_s=_check_lifetime_within_apple_limit(params.lifetime_s or default_s),
-        owner=params.owner,
+        host_id=params.host_id,
         below=normalize_acme_challenge_domains(params.below),
         created_at=caller.now,
     )

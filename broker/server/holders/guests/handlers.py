@@ -182,7 +182,7 @@ def _check_unchanged(
     guests: GuestState, guest: GuestRow, request: wire.IssueGuestCertificate
 ) -> None:
     """Reject a request that would implicitly change an existing guest's names or use."""
-    if guest.owner:
+    if guest.is_service:
         raise ConflictError(
             f"{guest.label} is a service, whose host renews its certificate automatically",
             hint=guest_text.format_command(guests.ledger, guest, "show"),
@@ -217,7 +217,7 @@ def change_guest_names(
     own = guests.ledger.member_by_host(
         caller.forwarded.host if caller.forwarded else guests.node.host
     )
-    if request.remove or own is None or guest.owner != own.member_id:
+    if request.remove or own is None or guest.host_id != own.member_id:
         lookup.require_unambiguous(guests.ledger, request.label, guest)
     add, remove = map(canonicalize_sans, (request.add, request.remove))
     absent = [name for name in remove if name not in (*guest.names, *guest.below)]
@@ -284,11 +284,11 @@ def _revoke_whole(
     guests: GuestState, batch: Batch, guest: GuestRow, reason: str, operator: str
 ) -> Ack:
     used: unknown_certificates.Expiries = {}
-    if guest.owner and guest.is_active:
-        cancel_pending(guests, batch, guest.owner, guest.service)
+    if guest.is_service and guest.is_active:
+        cancel_pending(guests, batch, guest.host_id, guest.service)
         save_changed_reports(guests.node, batch)
         used = unknown_certificates.list_deployed(
-            guests.ledger, guest.owner, batch.now, guest.service
+            guests.ledger, guest.host_id, batch.now, guest.service
         )
     if is_new := guest.is_active or is_key_compromise(reason):
         revocation.revoke_guest(guests.ledger, batch, guest, reason, operator)
@@ -344,9 +344,11 @@ def _require_account_of_guest(guests: GuestState, guest: GuestRow, prefix: str) 
 def build_guest_list_entry(
     guests: GuestState, guest: GuestRow, now: UnixSeconds
 ) -> wire.GuestListEntry:
-    owner = guests.ledger.member(guest.owner) if guest.owner else None
+    member = guests.ledger.member(guest.host_id) if guest.is_service else None
     way = (
-        "member" if guest.owner else guests.ledger.get_latest_issue_method_of_guest(guest.guest_id)
+        "member"
+        if guest.is_service
+        else guests.ledger.get_latest_issue_method_of_guest(guest.guest_id)
     )
     in_use = list_certificates_in_use_by(guests.node, guest, now, CERTIFICATES_MAX)
     return wire.GuestListEntry(
@@ -358,7 +360,7 @@ def build_guest_list_entry(
         state="active" if guest.is_active else "revoked",
         created_at=guest.created_at,
         not_after=UnixSeconds(in_use[0].not_after) if in_use else None,
-        owner="" if owner is None else owner.host,
+        owner="" if member is None else member.host,
         below=guest.below,
         reason=guest.reason,
         renewed_by=get_renewal_method(way),

@@ -155,7 +155,7 @@ def _choose_common_name(
     keep the one in an operator's CSR if it is granted, because some devices insist on it. Failing
     that, they get the first DNS name that fits, but only if the CSR has a common name.
     """
-    if guest.use == "client" or (guest.owner and not order.dns_common_name):
+    if guest.use == "client" or (guest.is_service and not order.dns_common_name):
         return guest.service if len(guest.service) <= COMMON_NAME_LENGTH_MAX else ""
     for name in order.request.preferred_common_names:
         if name.isascii() and name.lower() in names and len(name) <= COMMON_NAME_LENGTH_MAX:

@@ -15,7 +15,7 @@ def find(ledger: Ledger, label: str) -> GuestRow | None:
     if (guest := ledger.find_latest_guest_by_label(label)) is not None or member is None:
         return guest
     guest = ledger.find_latest_guest_by_label(service)
-    return guest if guest is not None and guest.owner == member.member_id else None
+    return guest if guest is not None and guest.host_id == member.member_id else None
 
 
 def build_not_found_error(label: str) -> NotFoundError:
@@ -27,12 +27,12 @@ def build_not_found_error(label: str) -> NotFoundError:
 
 def require_unambiguous(ledger: Ledger, label: str, guest: GuestRow) -> None:
     """Raise `ConflictError` if the label could also mean a service on another host."""
-    if guest.is_active and not guest.owner:
+    if guest.is_active and not guest.is_service:
         return
     services = [one for one in ledger.search_active_guests(label) if one.service == label]
-    if any(one.guest_id != guest.guest_id and one.owner for one in services):
-        owners = filter(None, (ledger.member(one.owner) for one in services))
-        labels = [f"{label}@{member.host}" for member in owners]
+    if any(one.guest_id != guest.guest_id and one.is_service for one in services):
+        members = filter(None, (ledger.member(one.host_id) for one in services))
+        labels = [f"{label}@{member.host}" for member in members]
         raise ConflictError(
             f"more than one host has had a service named {label}",
             hint=f"repeat the command with the one that you mean: {abbreviate_list(labels)}",

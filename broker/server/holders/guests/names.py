@@ -41,7 +41,7 @@ def require_available_guest_label(guests: GuestState, label: str) -> str:
     return label
 
 
-def choose_service_label(guests: GuestState, service: str, owner: MemberRow, use: GuestUse) -> str:
+def choose_service_label(guests: GuestState, service: str, member: MemberRow, use: GuestUse) -> str:
     """Return a new service's label, which names its host if a member or a service has `service`.
 
     A client's label is the identity that proxies admit, so it is never changed.
@@ -50,9 +50,9 @@ def choose_service_label(guests: GuestState, service: str, owner: MemberRow, use
     other = ledger.find_active_guest_by_label(validate_joining_host_name(service, mesh.domain))
     if other is None and (use == "client" or ledger.member_by_host(service) is None):
         return require_available_guest_label(guests, service)
-    label = f"{service}@{owner.host}"
+    label = f"{service}@{member.host}"
     is_free = len(label) <= LABEL_LENGTH_MAX and ledger.find_active_guest_by_label(label) is None
-    if use == "client" or not is_free or (other is not None and not other.owner):
+    if use == "client" or not is_free or (other is not None and not other.is_service):
         raise ConflictError(
             f"the label {service} is in use by a device or another service",
             hint="choose another name for the service",
@@ -86,8 +86,10 @@ def check_names_allowed_and_unused(
                 continue
             if not (is_existing_wildcard and other.basis == "san" and other.name != name):
                 raise name_registry.build_name_taken_error(guests.ledger, name, other)
-    owner = guests.ledger.member(guest.owner) if guest.is_server_of_member else None
-    check_addresses_unused(guests.enrollment, owner.host if owner else guest.label, requested, now)
+    member = guests.ledger.member(guest.host_id) if guest.is_server_of_member else None
+    check_addresses_unused(
+        guests.enrollment, member.host if member else guest.label, requested, now
+    )
 
 
 def require_guest_created_by_caller(

@@ -206,11 +206,13 @@ def get_worst_guest_probe_state(guests: GuestState, guest: GuestRow, now: UnixSe
     """Return the worst state that a guest's targets show, or that a service's host reports."""
     states = [probe.state for probe in describe_guest_probe_statuses(guests, guest, now)]
     reported = deployed_certificates.get_served_state(guests.node, guest, now)
-    if reported == "served" and is_offline(guests.node, guests.ledger.member(guest.owner), now):
+    if reported == "served" and is_offline(guests.node, guests.ledger.member(guest.host_id), now):
         worst = max(states, key=PROBE_STATES.index, default="")
         return worst if worst in PROBE_PROBLEMS else "unknown"
     if reported:
         states.append(reported)
     if states:
         return max(states, key=PROBE_STATES.index)
-    return "unverified" if guest.is_active and guest.use == "server" and not guest.owner else ""
+    return (
+        "unverified" if guest.is_active and guest.use == "server" and not guest.is_service else ""
+    )

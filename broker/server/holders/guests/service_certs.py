@@ -1,7 +1,7 @@
 """Certificates that members obtain for their own services.
 
-A service is a guest with an owning member. The operator grants its names once. Only the owner can
-obtain and renew its certificates, and revoking the owner revokes the service.
+A service is a guest that runs on a member. The operator grants its names once. Only that host can
+obtain and renew its certificates, and revoking the host revokes the service.
 """
 
 import shlex
@@ -70,7 +70,7 @@ def authorize_member_for_service_certs(
             request.names,
             request.use or "server",
             request.lifetime_s,
-            owner=member.member_id,
+            host_id=member.member_id,
             share=request.share,
         )
         existing = grants.create_guest(guests, batch, caller, spec, request.operator)
@@ -134,7 +134,7 @@ def sign_service_csr(
 def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
     """Offer the names that the service last had on this host, as before the host rejoined."""
     revoked = guests.ledger.guests((label, ""), EARLIER_GRANTS_MAX, revoked=True)
-    services = (one for one in revoked if one.owner and one.service == label)
+    services = (one for one in revoked if one.is_service and one.service == label)
     earlier = [one for one in services if guest_text.get_host(guests.ledger, one) == host]
     options = "--name NAME"
     if last := max(earlier, key=lambda one: one.created_at, default=None):

@@ -140,7 +140,7 @@ def grant_approved_names(
         )
     guest = guests.ledger.find_service(member.member_id, row.host)
     if guest is None:
-        params = grants.NewGuestParams(row.host, row.sans, service.use, owner=service.member_id)
+        params = grants.NewGuestParams(row.host, row.sans, service.use, host_id=service.member_id)
         grants.create_guest(
             guests, batch, caller, replace(params, share=decision.share), decision.operator
         )
@@ -161,7 +161,7 @@ def _check_grantable(
 ) -> list[SharedName]:
     """Refuse what no operator could approve, and return with whom names would be shared."""
     if guest is None:
-        params = grants.NewGuestParams(label, missing, service.use, owner=service.member_id)
+        params = grants.NewGuestParams(label, missing, service.use, host_id=service.member_id)
         changed = grants.build_new_guest(guests, caller, params)
     else:
         changed = replace(guest, names=(*guest.names, *missing))

@@ -43,7 +43,7 @@ def _is_of_removed_service(node: NodeState, row: InventoryRow) -> bool:
     service = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
     if service is None:
         return False
-    reported = node.deployments.get(service.owner)
+    reported = node.deployments.get(service.host_id)
     is_complete = reported is not None and len(reported.reports) < DEPLOYMENTS_MAX
     return is_complete and was_removed_from_host(node, service)
 
@@ -58,13 +58,13 @@ def list_certificates_in_use_by(
 
 
 def find_report(node: NodeState, guest: GuestRow) -> DeploymentReport | None:
-    """Return what the owner of a service last reported about it."""
-    return node.deployments.find_report(guest.owner, guest.service) if guest.is_active else None
+    """Return what the host of a service last reported about it."""
+    return node.deployments.find_report(guest.host_id, guest.service) if guest.is_active else None
 
 
 def was_removed_from_host(node: NodeState, guest: GuestRow) -> bool:
-    """Return whether the owner of a service reports its deployments, but not this one."""
-    return node.deployments.get(guest.owner) is not None and find_report(node, guest) is None
+    """Return whether the host of a service reports its deployments, but not this one."""
+    return node.deployments.get(guest.host_id) is not None and find_report(node, guest) is None
 
 
 def get_served_state(node: NodeState, guest: GuestRow, now: UnixSeconds) -> str:
@@ -79,7 +79,7 @@ def get_served_state(node: NodeState, guest: GuestRow, now: UnixSeconds) -> str:
     replaced = _find_replaced_certificate(node, guest)
     if report.state == "stale" or (replaced and not _is_newer_than_ledger(node, replaced)):
         return "stale"
-    is_stalled = node.deployments.get_host(guest.owner).is_stalled
+    is_stalled = node.deployments.get_host(guest.host_id).is_stalled
     return "served" if report.state == "served" and not is_stalled else ""
 
 
@@ -90,7 +90,7 @@ def is_deployed(node: NodeState, row: InventoryRow) -> bool | None:
         serial = member.served_serial if member and member.state == "active" else ""
         return serial == row.serial if serial else None
     guest = node.ledger.get_guest(row.holder_id) if row.kind is HolderKind.SERVICE else None
-    if guest is None or not guest.is_active or node.deployments.get(guest.owner) is None:
+    if guest is None or not guest.is_active or node.deployments.get(guest.host_id) is None:
         return None
     report = find_report(node, guest)
     return report is not None and report.serial == row.serial
@@ -111,7 +111,7 @@ def _merge(issued: list[InventoryRow], replaced: list[InventoryRow]) -> list[Inv
 
 def _iter_replaced_certificates(node: NodeState, now: UnixSeconds) -> Iterator[InventoryRow]:
     for member_id in node.deployments.list_watched_members(now)[:WATCHED_MEMBERS_MAX]:
-        for guest in node.ledger.list_guests_owned_by_member(member_id):
+        for guest in node.ledger.list_services_of_member(member_id):
             row = _find_replaced_certificate(node, guest)
             if row is not None and row.not_after >= now - EXPIRED_RETENTION_S:
                 yield row

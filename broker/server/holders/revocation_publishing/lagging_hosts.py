@@ -126,7 +126,7 @@ def _is_unknown_server(node: NodeState, member_id: str, at: Moment) -> bool:
         return False
     if record := host_services.read_journal(node).get(member_id):
         return record.duties != host_services.NONE
-    services = ledger.list_guests_owned_by_member(member_id)
+    services = ledger.list_services_of_member(member_id)
     return any(ledger.guest_certificates(one.guest_id, 1) for one in services) or any(
         one.is_valid(at.now) for one in ledger.list_ssh_certificates_of_holder(member_id)
     )

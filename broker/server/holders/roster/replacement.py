@@ -200,7 +200,7 @@ def iter_services(host: LostHost) -> Iterator[ServiceSteps]:
     row = host.deployments.get(member.member_id)
     reports = {report.label: report for report in row.reports} if row else {}
     if member.state == "active":
-        guests = ledger.list_guests_owned_by_member(member.member_id)
+        guests = ledger.list_services_of_member(member.member_id)
     else:
         guests = ledger.list_guests_revoked_with_member(member.member_id)
     for guest in guests:

@@ -125,16 +125,16 @@ def _reject_revoked_or_duplicate(
             f"the SSH host key of {member.host} is revoked",
             hint=NEW_KEYS_HINT.format(host=member.host),
         )
-    owners = ledger.list_ssh_host_key_owners(key.key_hash)
-    if member.member_id in owners:
+    key_users = ledger.list_ssh_host_key_owners(key.key_hash)
+    if member.member_id in key_users:
         return
     if key.key_hash not in proven:
         rows = ledger.list_ssh_host_certificates_for_key(key.key_hash)
-        owners |= {row.holder_id: row.label for row in rows if row.is_valid(now)}
-        owners.pop(member.member_id, None)
-    if owners:
+        key_users |= {row.holder_id: row.label for row in rows if row.is_valid(now)}
+        key_users.pop(member.member_id, None)
+    if key_users:
         raise ConflictError(
-            f"{member.host} has the same SSH host key as {min(owners.values())}, as a cloned "
+            f"{member.host} has the same SSH host key as {min(key_users.values())}, as a cloned "
             "VM would",
             hint=NEW_KEYS_HINT.format(host=member.host),
         )

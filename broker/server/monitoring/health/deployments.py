@@ -158,7 +158,7 @@ def list_of_member(
         *list_services(node, member.member_id, member.host, now),
     ]
     if node.deployments.get(member.member_id) is None:  # an older release, or not heard from yet
-        granted = node.ledger.list_guests_owned_by_member(member.member_id)
+        granted = node.ledger.list_services_of_member(member.member_id)
         entries += [
             deployments.Deployment(member.host, "service", g.service, "unknown", names=g.names)
             for g in granted
@@ -186,7 +186,7 @@ def list_services(
     """Return the service deployments that a member has reported, by label."""
     row = node.deployments.get(member_id)
     reports = {report.label: report for report in row.reports} if row else {}
-    granted = node.ledger.list_guests_owned_by_member(member_id) if reports else ()
+    granted = node.ledger.list_services_of_member(member_id) if reports else ()
     names = {guest.service: guest.names for guest in granted}
     new = row.new_since if row else {}
     can_edit = bool(reports) and _has_cert_edit(node, member_id)

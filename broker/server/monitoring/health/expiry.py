@@ -60,7 +60,7 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
     for guest in find_overdue_guests(health.node, now):
         end, label, command = guest.not_after, guest.label, guest.command
         holder = health.ledger.get_guest(guest.guest_id)
-        owner = health.ledger.member(holder.owner) if holder else None
+        service_host = health.ledger.member(holder.host_id) if holder else None
         if holder and get_served_state(health.node, holder, now) == "expired":
             continue  # it is listed as `service.expired`
         summary = f"the certificate of {label} {_format(end, now)}"
@@ -71,7 +71,7 @@ def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
             summary=summary,
             action=guest.action,
             remedy=command,
-            awaits=owner.host if owner else "",
+            awaits=service_host.host if service_host else "",
             notices=(
                 Notice("guest.expiring", guest.guest_id, label, command, guest.step, str(end)),
                 *devices.alert_mismatch(health, guest.guest_id, label),

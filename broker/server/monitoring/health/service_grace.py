@@ -130,4 +130,4 @@ def _find_service(health: HealthState, notice: Notice) -> tuple[str, str]:
     if notice.about.startswith(SERVICE_PREFIX):
         return parse_service_subject(notice.about)
     guest = health.ledger.get_guest(notice.about) if notice.event == "guest.expiring" else None
-    return (guest.owner, guest.service) if guest else ("", "")
+    return (guest.host_id, guest.service) if guest else ("", "")

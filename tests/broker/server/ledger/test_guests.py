@@ -158,7 +158,7 @@ def test_revoking_member_revokes_the_guests_it_owns(home: Path) -> None:
         make_guest_created_record("92", "wiki", owner="a2"),
     )
     write(ledger, make_guest_certified_record("91", "01"))
-    assert [row.label for row in ledger.list_guests_owned_by_member("a1")] == ["grafana"]
+    assert [row.label for row in ledger.list_services_of_member("a1")] == ["grafana"]
     write(
         ledger,
         make_member_revoked_record("a1", "nas"),

@@ -44,7 +44,7 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
         return done
 
     def list_grants(host: str):
-        guests = mesh[host].broker.ledger.list_guests_owned_by_member(mesh["atlas"].peer.member_id)
+        guests = mesh[host].broker.ledger.list_services_of_member(mesh["atlas"].peer.member_id)
         return [(one.service, one.names, one.use, one.lifetime_s) for one in guests]
 
     mesh = make_mesh("birch")
