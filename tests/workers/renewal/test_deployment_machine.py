@@ -157,3 +157,10 @@ def test_rollback_after_any_break_but_not_after_a_stop(monkeypatch, reactions, r
                 service.step()
         assert service.rollbacks == rollbacks
         assert service.state.health.in_use == (OLD if rollbacks else NEW)
+
+
+@pytest.mark.parametrize(("serial", "strikes"), [(OLD, machine.STRIKES_MAX), (NEW, 0)])
+def test_only_the_same_certificate_inherits_its_futile_restarts(serial, strikes):
+    exhausted = DeploymentProgress(serial=OLD, strikes=machine.STRIKES_MAX)
+    record = DeploymentRecord(DeploymentHealth(OLD, "stale"), exhausted)
+    assert machine.begin(record, DeploymentProgress(serial=serial)).progress.strikes == strikes

@@ -186,15 +186,10 @@ def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh
     assert former_primaries.list_absent(birch.broker.subsystems.node) == []
 
 
-def test_gap_stays_open_until_the_last_page_is_merged(make_mesh, monkeypatch):
+def return_without_third_row(mesh, monkeypatch):
+    """Let atlas hand its unreplicated rows back one by one, and fail again at the third."""
     monkeypatch.setattr(unreplicated_entries, "ORPHAN_BYTES_MAX", 1)
-    mesh = with_standby(make_mesh("birch"))
-    atlas, birch = mesh["atlas"], mesh["birch"]
-    for is_open in (False, True, False):
-        atlas.ask(Service.CONSOLE, SetTOTPEnrollmentOpen(is_open, "ann"), EnrollmentView)
-    head = atlas.broker.ledger.head
-    atlas.down = True
-    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    atlas = mesh["atlas"]
     send_request, pages = mesh._send_request_to_peer, []
 
     def fail_at_last_page(node, target, request, kind):
@@ -210,10 +205,39 @@ def test_gap_stays_open_until_the_last_page_is_merged(make_mesh, monkeypatch):
         mesh.run(30_000)
     atlas.down = True
     mesh.run(3_000)
+
+
+def test_gap_stays_open_until_the_last_page_is_merged(make_mesh, monkeypatch):
+    mesh = with_standby(make_mesh("birch"))
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    for is_open in (False, True, False):
+        atlas.ask(Service.CONSOLE, SetTOTPEnrollmentOpen(is_open, "ann"), EnrollmentView)
+    head = atlas.broker.ledger.head
+    atlas.down = True
+    mesh.run(120_000, until=lambda: mesh.is_active_primary(birch))
+    return_without_third_row(mesh, monkeypatch)
     assert list_reviews(birch)
     atlas.down = False
     mesh.run(60_000, until=lambda: not list_reviews(birch))
     assert birch.broker.ledger.has_journal_entry_including_merged(head.sequence, head.hash)
+
+
+def test_gap_outlasts_the_row_that_a_host_saw_while_the_former_primary_is_absent(
+    make_mesh, monkeypatch
+):
+    mesh = with_standby(make_mesh("birch", "nas"))
+    atlas, birch = mesh["atlas"], mesh["birch"]
+    change(mesh)
+    seen = make_copy(mesh)
+    for is_open in (True, False):
+        atlas.ask(Service.CONSOLE, SetTOTPEnrollmentOpen(is_open, "ann"), EnrollmentView)
+    monkeypatch.setattr(held_copies, "list_held", lambda _: {"nas": (seen,)})
+    stop_primary_and_await_failover(mesh)
+    mesh.run(3_000)
+    assert has_gap(birch)
+    return_without_third_row(mesh, monkeypatch)
+    assert birch.broker.ledger.has_journal_entry_including_merged(seen.sequence, seen.head_hash)
+    assert list_reviews(birch)
 
 
 def test_gap_that_opens_after_the_promotion_sends_an_alert(home, monkeypatch):

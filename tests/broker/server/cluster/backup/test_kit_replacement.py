@@ -9,9 +9,11 @@ import pytest
 
 from broker.common import errors
 from broker.common.clock import wall_clock_s
+from broker.server.authority.changes import kit_replacement
 from broker.server.authority.keys import recovery_kit, root_key
 from broker.server.authority.keys.vault import load_ca_key_directory
 from broker.server.cluster.backup import schedule
+from broker.server.engine.node.state import NodeState
 from broker.server.rules.pki import seal
 from broker.server.rules.pki.recovery_kit import format_recovery_secret, parse_recovery_secret
 from broker.server.subcommands.root_key import seal_root_key
@@ -330,3 +332,19 @@ def test_kit_is_replaced_only_after_the_switch_of_a_rollover(home):
         assert mesh.status().phase == "switched"
         for node in (atlas, mesh["borea"]):
             assert_switched(node, atlas.broker.creation.recovery, new)
+
+
+def test_primary_that_steps_down_meanwhile_keeps_its_kit(mesh, old, monkeypatch):
+    def step_down_first(*arguments):
+        monkeypatch.setattr(NodeState, "require_active_primary_role", refuse)
+        complete(*arguments)
+
+    def refuse(_node):
+        raise errors.NotPrimaryError("birch is the primary")
+
+    atlas, complete = mesh["atlas"], kit_replacement._complete
+    new = send(atlas.broker, ReplaceKit(SECRET)).secret
+    monkeypatch.setattr(kit_replacement, "_complete", step_down_first)
+    with pytest.raises(errors.NotPrimaryError):
+        send(atlas.broker, ReplaceKit(SECRET, "", new))
+    assert (opens_disk(atlas, old), opens_disk(atlas, new)) == (True, False)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from broker.common.clock import wall_clock_s
 from broker.common.errors import NotPrimaryError
 from broker.common.settings.sections import HealthSettings, NotifySettings
+from broker.server.engine.peers import absence
 from broker.server.holders.ssh import enforcement
 from broker.server.monitoring.health import findings
 from broker.server.monitoring.health.rules import ROUTINE_S
@@ -77,6 +78,18 @@ def replace_primary_while_nas_is_off(mesh):
     mesh.run(8_000)
     stop_primary_and_await_failover(mesh)
     mesh.run(8_000)
+
+
+@pytest.mark.parametrize("take_on", [None, serve, admit_users, enable_check])
+def test_host_that_is_off_is_missed_only_if_clients_rely_on_it(mesh, take_on):
+    if take_on:
+        take_on(mesh)
+    mesh.run(8_000)
+    mesh["nas"].down = True
+    mesh.run(60_000)
+    node = mesh["atlas"].broker.subsystems.node
+    is_unneeded = absence.is_off_without_duties(node, mesh["nas"].peer.member_id, wall_clock_s())
+    assert is_unneeded == (take_on is None)
 
 
 @pytest.mark.parametrize("take_on", [serve, admit_users, enable_check])
