@@ -91,7 +91,7 @@ class WatchdogState(msgspec.Struct):
 
 
 class Watchdog:
-    """Applies the decisions of `logic` through supervisord, the broker and signals."""
+    """Applies the decisions of `restart_rules` through supervisord, the broker and signals."""
 
     def __init__(
         self,
