@@ -31,7 +31,7 @@ CHANGES = (
     ("backup", "schedule", "--keep", "3"),
 )
 PRINT_REQUESTS = """
-from broker.server.handlers import HANDLERS
+from broker.handlers import HANDLERS  # where those releases have it
 from broker.wire import codec, messages
 from sample_messages import make_sample_message
 for kind, declared in HANDLERS.items():

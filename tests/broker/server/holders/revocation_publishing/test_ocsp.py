@@ -67,9 +67,9 @@ def switch_off(cluster: Cluster, host: str) -> None:
 
 
 def enable_responder(node: InProcessNode) -> None:
-    roster = node.broker.subsystems.roster
-    listen = replace(roster.settings.listen, http="127.0.0.1:7647")
-    roster.settings = replace(roster.settings, listen=listen, ocsp=OCSPSettings(enabled=True))
+    state = node.broker.subsystems.publishing
+    listen = replace(state.settings.listen, http="127.0.0.1:7647")
+    state.settings = replace(state.settings, listen=listen, ocsp=OCSPSettings(enabled=True))
 
 
 def get_warning(cluster: Cluster, host: str, code: str = "primary.restricted") -> str:

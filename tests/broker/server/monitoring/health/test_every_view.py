@@ -79,6 +79,7 @@ def test_problem_shows_in_every_view(
         settings=atlas.broker.settings,
         format_command="certmesh {}".format,
         settled_checks=set(),
+        disputed_sites=set(),
     )
     [line] = CHECKS["health"](cast("Any", doctor))
     hint = "" if remedy == "certmesh doctor" else remedy  # doctor does not refer to itself
