@@ -47,6 +47,7 @@ def render_hosts_file(ca: CAAddress) -> list[str]:
         f"if grep -qs '^[^#]*[[:space:]]{ca.name}' /etc/hosts ||",
         f"  ! getent hosts {ca.name} >/dev/null; then",
         f"  (others=$(sed '/ {marked}$/d' /etc/hosts) &&",
+        "    sudo cp /etc/hosts /etc/hosts.before-certmesh &&",  # tee would empty it on a full disk
         f"    printf '%s\\n' \"$others\" {lines} | sudo tee /etc/hosts >/dev/null)",
         f"  grep '^[^#]*[[:space:]]{ca.name}' /etc/hosts | grep -vwF {current} |",
         "    sed 's|^|unless the CA still has this address, delete it from /etc/hosts: |' >&2",

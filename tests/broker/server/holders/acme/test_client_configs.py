@@ -70,6 +70,15 @@ def test_hosts_file_follows_the_ca_and_keeps_the_other_lines(
         assert outdated == ([own] if ADDRESS.name in own else [])
 
 
+def test_hosts_file_is_kept_if_the_disk_is_full(tmp_path: Path) -> None:
+    hosts, text = tmp_path / "hosts", "10.0.0.9 printer\n"
+    hosts.write_text(text)
+    script = "\n".join(shell.render_hosts_file(ADDRESS)).replace("/etc/hosts", str(hosts))
+    prelude = 'sudo() { (ulimit -f 0; "$@"); }; getent() { false; }\n'
+    done = subprocess.run(["sh", "-ec", prelude + script], capture_output=True, check=False)
+    assert (done.returncode != 0, hosts.read_text()) == (True, text)
+
+
 def test_hosts_file_is_left_alone_if_dns_has_the_name(tmp_path: Path) -> None:
     hosts, text = tmp_path / "hosts", "# 10.0.0.7 ca.home.internal\n"
     hosts.write_text(text)
