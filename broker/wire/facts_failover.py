@@ -113,7 +113,7 @@ RECOVERY_RULES = frozenset({ROLLBACK_RULE, RECOVERED_RULE})
 """
 GAP_RULE = "gap"
 GAP_RULES = RECOVERY_RULES | {GAP_RULE}
-"""Values of `MergeConflict.rule` for a gap; see `engine.peers.gaps`."""
+"""Values of `MergeConflict.rule` for a gap; see `ledger.gaps`."""
 GAP_ACTOR = "gap-check"
 """The actor of the rows that open a gap, record its evidence, or close it automatically."""
 RESTORED_SERVICE_RULE = "restored-service"
@@ -125,7 +125,7 @@ THEFT_RULE, THEFT_STEP_RULE = "theft", "theft-step"
 THEFT_RULES = frozenset({THEFT_RULE, THEFT_STEP_RULE})
 """Values of `MergeConflict.rule` for a stolen key holder, and for a step of the response.
 
-`kept` is a summary and `lost` the advice. `kept_side` has the member's ID and the step's name.
+See `ledger.thefts`.
 """
 
 

@@ -6,10 +6,7 @@ permanent, and so is a failed challenge within an order. Expired orders are dele
 places its next order.
 """
 
-from typing import Any
-
-from broker.common.units import UnixSeconds
-from broker.server.ledger import sql_common
+from broker.server.ledger import columns, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.rows import ACMEAccountRow, ACMEOrderRow
 from broker.server.ledger.transactions import Store
@@ -135,31 +132,33 @@ _COUNT_ORDERS_SINCE = "SELECT count(*) FROM acme_orders WHERE account_id = ? AND
 
 class ACMEQueries(Store):
     def get_acme_account(self, account_id: str) -> ACMEAccountRow | None:
-        row = self._fetch_one(f"{_SELECT_ACCOUNT} WHERE account_id = ?", (account_id,))
-        return None if row is None else _to_account_row(row)
+        return self._fetch_row(
+            ACMEAccountRow, f"{_SELECT_ACCOUNT} WHERE account_id = ?", (account_id,)
+        )
 
     def get_acme_account_by_key_thumbprint(self, key: str) -> ACMEAccountRow | None:
         """Return the account whose current key has this thumbprint."""
-        row = self._fetch_one(f"{_SELECT_ACCOUNT} WHERE key = ? ORDER BY sequence LIMIT 1", (key,))
-        return None if row is None else _to_account_row(row)
+        return self._fetch_row(
+            ACMEAccountRow, f"{_SELECT_ACCOUNT} WHERE key = ? ORDER BY sequence LIMIT 1", (key,)
+        )
 
     def has_acme_accounts(self) -> bool:
         return self._fetch_one("SELECT 1 FROM acme_accounts LIMIT 1", ()) is not None
 
     def list_acme_accounts_of_guest(self, guest_id: str, limit: int) -> list[ACMEAccountRow]:
         """Return a guest's accounts, newest first."""
-        return [
-            _to_account_row(row) for row in self._fetch_all(_ACCOUNTS_BY_GUEST, (guest_id, limit))
-        ]
+        return self._fetch_rows(ACMEAccountRow, _ACCOUNTS_BY_GUEST, (guest_id, limit))
 
     def get_acme_order(self, order_id: str) -> ACMEOrderRow | None:
         """Return an order, or None if it is unknown or was deleted after expiring."""
-        row = self._fetch_one(f"{_SELECT_ORDER} WHERE order_id = ?", (order_id,))
+        row = self._fetch_one_named(f"{_SELECT_ORDER} WHERE order_id = ?", (order_id,))
         return None if row is None else _to_order_row(row)
 
     def list_open_acme_orders(self, account_id: str, now: int) -> list[ACMEOrderRow]:
         """Return an account's orders that are neither invalid nor finalized, newest first."""
-        return [_to_order_row(row) for row in self._fetch_all(_OPEN_ORDERS, (account_id, now))]
+        return [
+            _to_order_row(row) for row in self._fetch_all_named(_OPEN_ORDERS, (account_id, now))
+        ]
 
     def list_acme_order_ids(self, account_id: str, now: int, limit: int) -> list[str]:
         """Return the IDs of an account's orders that are not invalid, newest first."""
@@ -169,36 +168,18 @@ class ACMEQueries(Store):
         self, account_id: str, replaces: str, now: int
     ) -> ACMEOrderRow | None:
         """Return the account's order that replaces this certificate and is not invalid."""
-        row = self._fetch_one(_REPLACING_ORDER, (account_id, now, replaces))
+        row = self._fetch_one_named(_REPLACING_ORDER, (account_id, now, replaces))
         return None if row is None else _to_order_row(row)
 
     def acme_proofs(self, order_id: str) -> dict[str, ACMEAuthorizationState]:
         """Return the challenge results of an order, keyed by name."""
-        rows = self._fetch_all(_SELECT_PROOFS, (order_id,))
-        return {
-            name: ACMEAuthorizationState(state, challenge, UnixSeconds(at), problem, detail)
-            for name, state, challenge, problem, detail, at in rows
-        }
+        rows = self._fetch_all_named(_SELECT_PROOFS, (order_id,))
+        return {row["name"]: columns.to_row(ACMEAuthorizationState, row) for row in rows}
 
     def count_acme_orders_since(self, account_id: str, since: int) -> int:
         """Return how many orders an account has placed after the given time."""
         return self._fetch_int(_COUNT_ORDERS_SINCE, (account_id, since))
 
 
-def _to_account_row(row: tuple[Any, ...]) -> ACMEAccountRow:
-    values: list[Any] = [*row[:7], bool(row[7]), sql_common.decode_string_list_column(row[8])]
-    return ACMEAccountRow(*values)
-
-
-def _to_order_row(row: tuple[Any, ...]) -> ACMEOrderRow:
-    order_id, account_id, names, created_at, expires_at, not_after, serial, replaces = row
-    return ACMEOrderRow(
-        order_id=order_id,
-        account_id=account_id,
-        names=sql_common.decode_string_list_column(names),
-        created_at=UnixSeconds(created_at),
-        expires_at=UnixSeconds(expires_at),
-        not_after=UnixSeconds(not_after) if not_after else None,
-        serial=serial,
-        replaces=replaces,
-    )
+def _to_order_row(row: columns.Columns) -> ACMEOrderRow:
+    return columns.to_row(ACMEOrderRow, row, not_after=row["not_after"] or None)

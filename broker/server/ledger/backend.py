@@ -30,6 +30,10 @@ class Cursor(Protocol):
     def rowcount(self) -> int:
         """Number of rows that the statement modified."""
 
+    @property
+    def description(self) -> Any:
+        """One sequence for each result column, which starts with the column's name."""
+
     def fetchone(self) -> Any:
         """Return the next row, or None if there are no more."""
 

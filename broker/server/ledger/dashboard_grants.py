@@ -4,16 +4,13 @@ A withdrawal is stored with the revoked API tokens, so the trust bundle carries 
 a rollback recovers it. It always wins, even if it precedes the grant in the journal.
 """
 
-from typing import Any
-
 import msgspec
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import sql_common, tokens
+from broker.server.ledger import columns, sql_common, tokens
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.transactions import Store
 from broker.wire import facts
-from broker.wire.codec import decode_journal_record
 
 _INSERT = "INSERT INTO dashboard_grants VALUES (?, ?, ?, ?, ?, ?)"
 _SELECT = """SELECT g.grant_id, g.label, g.serial, g.scopes, g.created_at, j.actor, j.payload
@@ -55,19 +52,19 @@ def apply_withdrawn(
 
 class DashboardGrantQueries(Store):
     def get_dashboard_grant(self, grant_id: str) -> DashboardGrantRow | None:
-        row = self._fetch_one(f"{_SELECT} AND g.grant_id = ?", (grant_id,))
+        row = self._fetch_one_named(f"{_SELECT} AND g.grant_id = ?", (grant_id,))
         return None if row is None else _to_row(row)
 
     def find_dashboard_grant(self, serial: str) -> DashboardGrantRow | None:
         """Return a certificate's grant; the later one if a split brain created two."""
         statement = f"{_SELECT} AND g.serial = ? ORDER BY g.sequence DESC LIMIT 1"
-        row = self._fetch_one(statement, (serial,))
+        row = self._fetch_one_named(statement, (serial,))
         return None if row is None else _to_row(row)
 
     def list_dashboard_grants(self, label: str = "") -> list[DashboardGrantRow]:
         """Return the grants of one person or of all, ordered by person and age."""
-        rows = self._fetch_all(f"{_SELECT} ORDER BY g.label, g.sequence")
-        return [_to_row(row) for row in rows if label in ("", row[1])]
+        rows = self._fetch_all_named(f"{_SELECT} ORDER BY g.label, g.sequence")
+        return [_to_row(row) for row in rows if label in ("", row["label"])]
 
     def had_dashboard_grant(self, label: str, serial: str) -> bool:
         """Return whether a person ever had a grant, for this serial unless it is empty."""
@@ -75,10 +72,6 @@ class DashboardGrantQueries(Store):
         return any(serial in ("", row[0]) for row in rows)
 
 
-def _to_row(row: tuple[Any, ...]) -> DashboardGrantRow:
-    grant_id, label, serial, scopes, created_at, actor, payload = row
-    fact = decode_journal_record(payload)
-    if isinstance(fact, facts.RecordMergedFromFormerPrimary):
-        actor = fact.origin.actor
-    scopes = sql_common.decode_string_list_column(scopes)
-    return DashboardGrantRow(grant_id, label, serial, scopes, created_at, actor)
+def _to_row(row: columns.Columns) -> DashboardGrantRow:
+    creator = sql_common.get_original_actor(row["actor"], row["payload"])
+    return columns.to_row(DashboardGrantRow, row, created_by=creator)

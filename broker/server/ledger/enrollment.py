@@ -5,11 +5,9 @@ The tables are derived from the journal. After a split brain, the earliest write
 final. For the enrollment window, the latest logical timestamp wins.
 """
 
-from typing import Any
-
 import msgspec
 
-from broker.server.ledger import reusable_invites, sql_common
+from broker.server.ledger import columns, reusable_invites, root_key, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.rows import ApprovalRow, InviteRow, MeshRow
 from broker.server.ledger.ssh import mark_bundle_changed_if_ssh_in_use
@@ -41,6 +39,7 @@ def apply_mesh_created(
             fact.recovery_key,
         ),
     )
+    root_key.add_first_kit(db, fact, ctx)
     sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
@@ -305,7 +304,10 @@ def read_mesh_options(db: Connection) -> MeshOptions | None:
     ).fetchone()
     if row is None:
         return None
-    return MeshOptions(msgspec.json.decode(row[0], type=Policy), bool(row[1]), bool(row[2]))
+    policy, is_open, has_external_root = row
+    return MeshOptions(
+        msgspec.json.decode(policy, type=Policy), bool(is_open), bool(has_external_root)
+    )
 
 
 class EnrollmentQueries(Store):
@@ -313,40 +315,29 @@ class EnrollmentQueries(Store):
 
     def mesh(self) -> MeshRow | None:
         """Return the mesh, or None if it has not been created."""
-        row = self._fetch_one(_SELECT_MESH)
+        row = self._fetch_one_named(_SELECT_MESH)
         if row is None:
             return None
-        policy = msgspec.json.decode(row[5], type=Policy)
-        return MeshRow(
-            mesh_id=row[0],
-            name=row[1],
-            domain=row[2],
-            pin=row[3],
-            enrollment_open=bool(row[4]),
-            policy=policy,
-            created_at=row[6],
-            totp_box=(row[7], row[8]),
-            recovery_key=row[9],
-        )
+        return columns.to_row(MeshRow, row, totp_box=(row["totp_nonce"], row["totp_ciphertext"]))
 
     def invite(self, invite_id: str) -> InviteRow | None:
-        row = self._fetch_one(f"{_SELECT_INVITE} WHERE invite_id = ?", (invite_id,))
-        return None if row is None else _to_invite_row(row)
+        return self._fetch_row(InviteRow, f"{_SELECT_INVITE} WHERE invite_id = ?", (invite_id,))
 
     def invites(self, limit: int) -> list[InviteRow]:
         """Return the newest invites that were created for one host, newest first."""
-        rows = self._fetch_all(f"{_SELECT_SINGLE_USE} ORDER BY sequence DESC LIMIT ?", (limit,))
-        return [_to_invite_row(row) for row in rows]
+        return self._fetch_rows(
+            InviteRow, f"{_SELECT_SINGLE_USE} ORDER BY sequence DESC LIMIT ?", (limit,)
+        )
 
     def find_invites_by_id_prefix(self, prefix: str) -> list[InviteRow]:
         """Return up to two invites whose ID has this hex prefix, enough to detect ambiguity."""
         # Every hex digit sorts before `g`.
-        rows = self._fetch_all(_INVITES_BY_PREFIX, (prefix, f"{prefix}g"))
-        return [_to_invite_row(row) for row in rows]
+        return self._fetch_rows(InviteRow, _INVITES_BY_PREFIX, (prefix, f"{prefix}g"))
 
     def approval(self, approval_id: str) -> ApprovalRow | None:
-        row = self._fetch_one(f"{_SELECT_APPROVAL} WHERE approval_id = ?", (approval_id,))
-        return None if row is None else _to_approval_row(row)
+        return self._fetch_row(
+            ApprovalRow, f"{_SELECT_APPROVAL} WHERE approval_id = ?", (approval_id,)
+        )
 
     def approvals(self, state: str, limit: int) -> list[ApprovalRow]:
         """Return approvals in one state, or all approvals (pending first) if `state` is empty.
@@ -355,18 +346,18 @@ class EnrollmentQueries(Store):
         """
         if state:
             statement = _OLDEST if state == "pending" else _NEWEST
-            return [_to_approval_row(row) for row in self._fetch_all(statement, (state, limit))]
+            return self._fetch_rows(ApprovalRow, statement, (state, limit))
         pending = self.approvals("pending", limit)
         remaining = limit - len(pending)
-        return pending + [_to_approval_row(row) for row in self._fetch_all(_DECIDED, (remaining,))]
+        return pending + self._fetch_rows(ApprovalRow, _DECIDED, (remaining,))
 
     def find_approval_by_host_and_key(self, host: str, key_hash: str) -> ApprovalRow | None:
         """Return the newest approval requested by this host with this key."""
-        row = self._fetch_one(
+        return self._fetch_row(
+            ApprovalRow,
             f"{_SELECT_APPROVAL} WHERE host = ? AND key_hash = ? ORDER BY sequence DESC LIMIT 1",
             (host, key_hash),
         )
-        return None if row is None else _to_approval_row(row)
 
     def count_pending_approvals(self) -> int:
         return self._fetch_int(_PENDING_COUNT)
@@ -395,19 +386,3 @@ class EnrollmentQueries(Store):
         """
         statement = "SELECT 1 FROM totp_losers WHERE key_hash = ?"
         return self._fetch_one(statement, (key_hash,)) is not None
-
-
-def _to_invite_row(row: tuple[Any, ...]) -> InviteRow:
-    sans = sql_common.decode_string_list_column(row[2])
-    values: list[Any] = [*row[:2], sans, *row[3:9], bool(row[9]), row[10]]
-    return InviteRow(*values)
-
-
-def _to_approval_row(row: tuple[Any, ...]) -> ApprovalRow:
-    lists = (
-        sql_common.decode_string_list_column(row[8]),
-        sql_common.decode_string_list_column(row[9]),
-    )
-    sans = sql_common.decode_string_list_column(row[2])
-    values: list[Any] = [*row[:2], sans, *row[3:8], *lists, *row[10:]]
-    return ApprovalRow(*values)

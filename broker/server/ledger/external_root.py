@@ -15,7 +15,7 @@ _UPSERT_ROOT = """INSERT INTO outside_roots (pin, sequence, stamp, root, cross_c
         cross_certificates = CASE WHEN length(excluded.cross_certificates) > 0
             THEN excluded.cross_certificates ELSE outside_roots.cross_certificates END
     WHERE outside_roots.stamp < excluded.stamp"""
-_SELECT_ROOT = "SELECT root, cross_certificates FROM outside_roots WHERE pin = ?"
+_SELECT_ROOT = 'SELECT root, cross_certificates AS "cross" FROM outside_roots WHERE pin = ?'
 
 
 class ExternalRoot(msgspec.Struct, frozen=True):
@@ -35,5 +35,4 @@ def apply_root_cross_signed(
 class ExternalRootQueries(Store):
     def get_external_root(self, pin: str) -> ExternalRoot | None:
         """Return the external root that cross-signs the mesh root with this pin, if any."""
-        row = self._fetch_one(_SELECT_ROOT, (pin,))
-        return None if row is None else ExternalRoot(*row)
+        return self._fetch_row(ExternalRoot, _SELECT_ROOT, (pin,))

@@ -1,4 +1,4 @@
-"""Apply journal records about CA key holder roles, promotions and split-brain conflicts.
+"""Apply journal records about CA key holder roles, promotions and forwarded requests.
 
 Each member's role is last-writer-wins by logical timestamp. The most recently promoted member is
 the primary, and members promoted earlier become standbys.
@@ -7,7 +7,7 @@ the primary, and members promoted earlier become standbys.
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.sql_common import JournalRowContext, mark_trust_bundle_changed
 from broker.wire import facts
-from broker.wire.facts_failover import RECOVERED_RULE, RECOVERY_CAUSES
+from broker.wire.facts_failover import RECOVERY_CAUSES
 from broker.wire.ids import Role
 
 _KEY_HOLDERS: frozenset[str] = frozenset({"primary", "standby"})
@@ -60,26 +60,6 @@ def apply_member_promoted_to_primary(
     if _is_latest_promotion(db, ctx):
         db.execute(_DEMOTE_OTHER_PRIMARIES, (fact.member_id,))
         mark_trust_bundle_changed(db, ctx.sequence)
-
-
-def apply_merge_conflict_detected(
-    db: Connection, fact: facts.MergeConflict, ctx: JournalRowContext
-) -> None:
-    """Open an operator review for a split-brain merge conflict, unless one already exists."""
-    db.execute(
-        """INSERT INTO reviews VALUES (?, ?, ?, ?, ?, ?, ?, 1)
-           ON CONFLICT (review_id) DO NOTHING""",
-        (fact.review_id, fact.rule, fact.subject, fact.kept, fact.lost, ctx.at, ctx.sequence),
-    )
-    if fact.rule == RECOVERED_RULE:  # the primary has added revocations that it cannot journal
-        mark_trust_bundle_changed(db, ctx.sequence)
-
-
-def apply_merge_conflict_reviewed(
-    db: Connection, fact: facts.MergeConflictReviewed, _ctx: JournalRowContext
-) -> None:
-    """Mark a split-brain merge conflict as reviewed by an operator."""
-    db.execute("UPDATE reviews SET open = 0 WHERE review_id = ?", (fact.review_id,))
 
 
 def apply_request_forwarded(

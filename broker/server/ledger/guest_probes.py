@@ -5,15 +5,13 @@ Target lists are last-writer-wins. Observations are not merged, because the next
 
 # ruff: noqa: S608 (SQL is built from constants, never from input)
 
-from itertools import starmap
 from typing import NamedTuple
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import inventory
+from broker.server.ledger import columns, inventory
 from broker.server.ledger.backend import Connection
-from broker.server.ledger.sql_common import JournalRowContext, decode_string_list_column
+from broker.server.ledger.sql_common import JournalRowContext
 from broker.wire.facts_guests import GuestCertificateObserved, GuestProbesChanged
-from broker.wire.inventory import HolderKind
 
 _SET_STAMP = """INSERT INTO guest_probe_lists VALUES (?, ?)
     ON CONFLICT (guest_id) DO UPDATE SET stamp = excluded.stamp
@@ -28,10 +26,10 @@ _ACTIVE = """FROM guest_probes p CROSS JOIN guests g
 _TARGETS = f"""SELECT p.guest_id, p.target,
     (SELECT coalesce(max(c.sequence), 0) + count(c.revoked_at) FROM guest_certificates c
         WHERE c.guest_id = p.guest_id) {_ACTIVE}"""
-_NOT_CURRENT = f"""SELECT p.serial, CASE WHEN g.owner = '' THEN 'guest' ELSE 'service' END,
-        g.guest_id, g.label, g.names, p.not_before, p.not_after,
+_NOT_CURRENT = f"""SELECT p.serial, CASE WHEN g.owner = '' THEN 'guest' ELSE 'service' END AS kind,
+        g.guest_id AS holder_id, g.label AS holder, g.names, p.not_before, p.not_after,
         coalesce((SELECT c.way FROM guest_certificates c WHERE c.guest_id = g.guest_id
-            ORDER BY c.sequence DESC LIMIT 1), '')
+            ORDER BY c.sequence DESC LIMIT 1), '') AS way
     {_ACTIVE} AND p.serial <> '' AND NOT EXISTS (SELECT 1 FROM guest_certificates c
         WHERE c.serial = p.serial AND c.is_current = 1 AND c.revoked_at IS NULL
             AND c.not_after >= ?)"""
@@ -84,7 +82,7 @@ def apply_guest_certificate_observed(
 
 class GuestProbeQueries(inventory.InventoryQueries):
     def list_probes_of_guest(self, guest_id: str) -> list[GuestProbeRow]:
-        return list(starmap(GuestProbeRow, self._fetch_all(_OF_GUEST, (guest_id,))))
+        return self._fetch_rows(GuestProbeRow, _OF_GUEST, (guest_id,))
 
     def list_probe_targets(self) -> list[tuple[str, str, int]]:
         """Return (guest ID, target, revision) for active guests.
@@ -128,16 +126,10 @@ class GuestProbeQueries(inventory.InventoryQueries):
         )
         only, values = (" AND p.guest_id = ?", (guest_id,)) if guest_id else ("", ())
         seen = {
-            row[0]: inventory.InventoryRow(
-                row[0],
-                HolderKind(row[1]),
-                row[2],
-                row[3],
-                "",
-                decode_string_list_column(row[4]),
-                *row[5:],
+            row["serial"]: columns.to_row(
+                inventory.InventoryRow, row, key_hash="", is_current=0, revoked_at=None, reason=""
             )
-            for row in self._fetch_all(
+            for row in self._fetch_all_named(
                 f"{_NOT_CURRENT}{only} ORDER BY p.not_after LIMIT ?", (since, *values, limit)
             )
         }

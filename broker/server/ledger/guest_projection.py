@@ -25,6 +25,13 @@ _REVOKE_GUEST = (
 )
 _UPDATE_GRANT = """UPDATE guests SET names = ?, lifetime_s = ?, below = ?, changed_stamp = ?
     WHERE guest_id = ? AND changed_stamp < ?"""
+_CHOOSE_LIFETIME = """INSERT INTO lifetime_choices VALUES (?1, ?2, ?3, ?4)
+    ON CONFLICT (guest_id, lifetime_s) DO UPDATE SET follows_policy = ?3, stamp = ?4
+    WHERE lifetime_choices.stamp < ?4"""
+_APPLY_LIFETIME_CHOICE = """UPDATE guests SET follows_policy = coalesce((
+        SELECT c.follows_policy FROM lifetime_choices c
+        WHERE c.guest_id = ?1 AND c.lifetime_s = guests.lifetime_s), 0)
+    WHERE guest_id = ?1 AND owner <> ''"""
 _ACTIVE_GRANT = "SELECT names, below FROM guests WHERE guest_id = ? AND revoked_at IS NULL"
 _INSERT_NAME = "INSERT INTO guest_names VALUES (?, ?) ON CONFLICT DO NOTHING"
 _INSERT_NAME_CHANGE = "INSERT INTO guest_name_changes VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING"
@@ -65,6 +72,8 @@ def apply_guest_created(
         sql_common.add_on_conflict_clause_if_merged(_INSERT_GUEST, ctx), values
     ).rowcount:
         return
+    if fact.owner:
+        _update_follows_policy(db, fact, ctx)
     revocation = db.execute(_FIRST_REVOCATION, (fact.guest_id, fact.owner)).fetchone()
     if revocation is not None:
         db.execute(_REVOKE_GUEST, (*revocation, fact.guest_id))
@@ -84,7 +93,9 @@ def apply_guest_names_changed(
     )
     values = (granted, fact.lifetime_s, below, stamp, fact.guest_id, stamp)
     before = db.execute(_ACTIVE_GRANT, (fact.guest_id,)).fetchone()
-    if not db.execute(_UPDATE_GRANT, values).rowcount or before is None:
+    is_latest = db.execute(_UPDATE_GRANT, values).rowcount
+    _update_follows_policy(db, fact, ctx)
+    if not is_latest or before is None:
         return
     old_names, old_below = map(sql_common.decode_string_list_column, before)
     old, new = {*old_names, *old_below}, {*fact.names, *fact.below}
@@ -95,6 +106,17 @@ def apply_guest_names_changed(
     db.execute(_DELETE_NAMES, (fact.guest_id,))
     _insert_granted_guest_names(db, fact.guest_id, fact.names)
     _revoke_certificates_with_ungranted_names(db, fact.guest_id, ctx)
+
+
+def _update_follows_policy(
+    db: Connection,
+    fact: facts.GuestCreated | facts.GuestNamesChanged,
+    ctx: sql_common.JournalRowContext,
+) -> None:
+    if fact.follows_policy is not None:
+        choice = (fact.lifetime_s, fact.follows_policy, ctx.stamp.sort_key)
+        db.execute(_CHOOSE_LIFETIME, (fact.guest_id, *choice))
+    db.execute(_APPLY_LIFETIME_CHOICE, (fact.guest_id,))
 
 
 def _revoke_certificates_with_ungranted_names(
@@ -128,7 +150,7 @@ def apply_guest_revoked(
         sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 
-def revoke_guests_owned_by_member(
+def revoke_services_of_member(
     db: Connection, member_id: str, reason: str, ctx: sql_common.JournalRowContext
 ) -> None:
     """Revoke the services of a revoked member."""

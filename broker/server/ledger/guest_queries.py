@@ -2,18 +2,20 @@
 
 import hashlib
 from collections.abc import Iterator
-from typing import Any
 
-from broker.common.units import UnixSeconds
+from broker.server.ledger import columns
 from broker.server.ledger.rows import GuestCertificateRow, GuestRow
-from broker.server.ledger.sql_common import decode_and_unwrap_record, decode_string_list_column
+from broker.server.ledger.sql_common import (
+    decode_and_unwrap_record,
+    decode_string_list_column,
+    get_original_actor,
+)
 from broker.server.ledger.transactions import Store
-from broker.wire.codec import decode_journal_record
-from broker.wire.facts import GuestCertificateIssued, RecordMergedFromFormerPrimary
+from broker.wire.facts import GuestCertificateIssued
 from broker.wire.guests import get_service_name
 
-_SELECT_GUEST = """SELECT g.guest_id, g.label, g.names, g.use, g.lifetime_s, g.owner, g.below,
-    g.created_at, g.revoked_at, g.reason, g.stamp FROM guests g"""
+_SELECT_GUEST = """SELECT g.guest_id, g.label, g.names, g.use, g.lifetime_s, g.follows_policy,
+    g.owner AS host_id, g.below, g.created_at, g.revoked_at, g.reason, g.stamp FROM guests g"""
 _BY_LABEL = f"{_SELECT_GUEST} WHERE g.label = ? AND g.revoked_at IS NULL ORDER BY g.stamp"
 _LATEST = (
     f"{_SELECT_GUEST} WHERE g.label = ? ORDER BY g.revoked_at IS NULL DESC, g.stamp DESC LIMIT 1"
@@ -21,10 +23,10 @@ _LATEST = (
 _PAGE = f"""{_SELECT_GUEST} WHERE g.revoked_at IS NULL AND (g.label, g.guest_id) > (?, ?)
     ORDER BY g.label, g.guest_id LIMIT ?"""
 _REVOKED_PAGE = _PAGE.replace("IS NULL", "IS NOT NULL")
-_OWNED = (
+_OF_HOST = (
     f"{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND g.revoked_at IS NULL ORDER BY g.label"
 )
-_REVOKED_WITH_OWNER = f"""{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND EXISTS (
+_REVOKED_WITH_HOST = f"""{_SELECT_GUEST} WHERE g.owner = ? AND g.owner <> '' AND EXISTS (
     SELECT 1 FROM revocations r
     WHERE r.member_id = g.owner AND r.revoked_at = g.revoked_at AND r.reason = g.reason)
     ORDER BY g.label"""  # noqa: S608 (constant text)
@@ -50,7 +52,7 @@ _VALIDATED_NAMES = """SELECT g.guest_id, g.label, g.names, c.names
 _SELECT_CERTIFICATE = """SELECT c.serial, c.guest_id, c.key_hash, c.names, c.not_before,
     c.not_after,
         c.way, CASE WHEN c.revoked_at IS NOT NULL THEN 'revoked'
-            WHEN c.is_current = 1 THEN 'active' ELSE 'superseded' END, j.payload
+            WHEN c.is_current = 1 THEN 'active' ELSE 'superseded' END AS state, j.payload
     FROM guest_certificates c JOIN journal j ON j.sequence = c.sequence"""
 _ORDERED_BY_ACCOUNT = """SELECT serial FROM guest_certificates
     WHERE guest_id = ? AND account_id = ? AND revoked_at IS NULL ORDER BY sequence"""
@@ -70,31 +72,29 @@ _COUNT_REVOKED = "SELECT count(*) FROM guests WHERE revoked_at IS NOT NULL"
 class GuestQueries(Store):
     def get_guest(self, guest_id: str) -> GuestRow | None:
         """Return a guest, whether active or revoked."""
-        return _to_guest_row_or_none(
-            self._fetch_one(f"{_SELECT_GUEST} WHERE g.guest_id = ?", (guest_id,))
-        )
+        return self._fetch_row(GuestRow, f"{_SELECT_GUEST} WHERE g.guest_id = ?", (guest_id,))
 
     def find_active_guest_by_label(self, label: str) -> GuestRow | None:
         """Return the active guest with this label; the older one if a split brain created two."""
-        return _to_guest_row_or_none(self._fetch_one(f"{_BY_LABEL} LIMIT 1", (label,)))
+        return self._fetch_row(GuestRow, f"{_BY_LABEL} LIMIT 1", (label,))
 
     def find_latest_guest_by_label(self, label: str) -> GuestRow | None:
         """Return the active guest with this label, or else the newest revoked one."""
-        return _to_guest_row_or_none(self._fetch_one(_LATEST, (label,)))
+        return self._fetch_row(GuestRow, _LATEST, (label,))
 
     def guests(
         self, after: tuple[str, str], limit: int, *, revoked: bool = False
     ) -> list[GuestRow]:
         """Return a page of active or of revoked guests by (label, ID), starting after `after`."""
         statement = _REVOKED_PAGE if revoked else _PAGE
-        return [_to_guest_row(row) for row in self._fetch_all(statement, (*after, limit))]
+        return self._fetch_rows(GuestRow, statement, (*after, limit))
 
     def list_services_of_member(self, member_id: str) -> list[GuestRow]:
-        """Return the active guests that a member owns."""
-        return [_to_guest_row(row) for row in self._fetch_all(_OWNED, (member_id,))]
+        """Return a member's active services."""
+        return self._fetch_rows(GuestRow, _OF_HOST, (member_id,))
 
     def list_guests_revoked_with_member(self, member_id: str) -> list[GuestRow]:
-        return [_to_guest_row(row) for row in self._fetch_all(_REVOKED_WITH_OWNER, (member_id,))]
+        return self._fetch_rows(GuestRow, _REVOKED_WITH_HOST, (member_id,))
 
     def find_service(self, member_id: str, name: str) -> GuestRow | None:
         """Return a member's active service, by its name on that host or by its label."""
@@ -105,7 +105,7 @@ class GuestQueries(Store):
         return next((one for one in owned if one.service == name), None)
 
     def list_services_with_lifetime(self, lifetime_s: int, limit: int) -> list[GuestRow]:
-        return [_to_guest_row(row) for row in self._fetch_all(_BY_LIFETIME, (lifetime_s, limit))]
+        return self._fetch_rows(GuestRow, _BY_LIFETIME, (lifetime_s, limit))
 
     def list_granted_services(self) -> set[tuple[str, str]]:
         """Return the host's member ID and the name of each active service."""
@@ -113,18 +113,18 @@ class GuestQueries(Store):
 
     def list_guests_granted_name(self, name: str) -> list[GuestRow]:
         """Return active guests that were granted exactly this name, oldest first."""
-        return [_to_guest_row(row) for row in self._fetch_all(_BY_GRANTED_NAME, (name,))]
+        return self._fetch_rows(GuestRow, _BY_GRANTED_NAME, (name,))
 
     def list_active_guests_by_label(self, label: str) -> list[GuestRow]:
         """Return the active guests with this label. Only a split brain can create several."""
-        return [_to_guest_row(row) for row in self._fetch_all(_BY_LABEL, (label,))]
+        return self._fetch_rows(GuestRow, _BY_LABEL, (label,))
 
     def search_active_guests(self, text: str) -> list[GuestRow]:
         """Return the active guests whose label contains `text`."""
-        return [_to_guest_row(row) for row in self._fetch_all(_BY_PART, (text,))]
+        return self._fetch_rows(GuestRow, _BY_PART, (text,))
 
     def list_guests_granted_domain(self, domain: str) -> list[GuestRow]:
-        return [_to_guest_row(row) for row in self._fetch_all(_BY_DOMAIN, (f'"{domain}"',))]
+        return self._fetch_rows(GuestRow, _BY_DOMAIN, (f'"{domain}"',))
 
     def list_possibly_overlapping_guest_names(
         self, name: str, wildcard: str, now: int
@@ -141,15 +141,14 @@ class GuestQueries(Store):
             texts = (f'"{name}"', f'"{wildcard}"')
             granted = self._fetch_all(f"{_NAMES} WHERE n.name IN (?, ?)", (name, wildcard))
         yield from ((True, row[0], row[1], row[2]) for row in granted)
-        for guest_id, label, *columns in self._fetch_all(_VALIDATED_NAMES, (now, *texts)):
-            names, certified = map(decode_string_list_column, columns)
+        for guest_id, label, *lists in self._fetch_all(_VALIDATED_NAMES, (now, *texts)):
+            names, certified = map(decode_string_list_column, lists)
             yield from ((False, guest_id, label, held) for held in certified if held not in names)
 
     def get_guest_creator(self, guest_id: str) -> str:
         """Return the operator who created a guest."""
         [(actor, payload)] = self._fetch_all(_CREATION, (guest_id,))
-        fact = decode_journal_record(payload)
-        return fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else str(actor)
+        return get_original_actor(actor, payload)
 
     def list_serials_ordered_by_account(self, guest_id: str, account_id: str) -> list[str]:
         """Return the serials of the guest's unrevoked certificates that an ACME account ordered."""
@@ -168,7 +167,7 @@ class GuestQueries(Store):
 
     def get_guest_certificate(self, serial: str) -> GuestCertificateRow | None:
         """Return the guest certificate with this serial number, if any."""
-        row = self._fetch_one(f"{_SELECT_CERTIFICATE} WHERE c.serial = ?", (serial,))
+        row = self._fetch_one_named(f"{_SELECT_CERTIFICATE} WHERE c.serial = ?", (serial,))
         return None if row is None else _to_certificate_row(row)
 
     def guest_certificates(self, guest_id: str, limit: int) -> list[GuestCertificateRow]:
@@ -179,7 +178,7 @@ class GuestQueries(Store):
         )
         return [
             _to_certificate_row(row)
-            for row in self._fetch_all(f"{statement} LIMIT ?", (guest_id, limit))
+            for row in self._fetch_all_named(f"{statement} LIMIT ?", (guest_id, limit))
         ]
 
     def get_latest_issue_method_of_guest(self, guest_id: str) -> str:
@@ -192,52 +191,12 @@ class GuestQueries(Store):
         return self._fetch_int(_LATEST_EXPIRY)
 
 
-def _to_guest_row_or_none(row: tuple[Any, ...] | None) -> GuestRow | None:
-    return None if row is None else _to_guest_row(row)
-
-
-def _to_guest_row(row: tuple[Any, ...]) -> GuestRow:
-    (
-        guest_id,
-        label,
-        names,
-        use,
-        lifetime_s,
-        host_id,
-        below,
-        created_at,
-        revoked_at,
-        reason,
-        stamp,
-    ) = row
-    return GuestRow(
-        guest_id=guest_id,
-        label=label,
-        names=decode_string_list_column(names),
-        use=use,
-        lifetime_s=lifetime_s,
-        host_id=host_id,
-        below=decode_string_list_column(below),
-        created_at=UnixSeconds(created_at),
-        revoked_at=None if revoked_at is None else UnixSeconds(revoked_at),
-        reason=reason,
-        stamp=stamp,
-    )
-
-
-def _to_certificate_row(row: tuple[Any, ...]) -> GuestCertificateRow:
-    serial, guest_id, key_hash, names, not_before, not_after, way, state, payload = row
-    fact = decode_and_unwrap_record(payload)
+def _to_certificate_row(row: columns.Columns) -> GuestCertificateRow:
+    fact = decode_and_unwrap_record(row["payload"])
     assert isinstance(fact, GuestCertificateIssued)
-    return GuestCertificateRow(
-        serial=serial,
-        guest_id=guest_id,
-        key_hash=key_hash,
-        names=decode_string_list_column(names),
-        not_before=UnixSeconds(not_before),
-        not_after=UnixSeconds(not_after),
-        way=way,
-        state=state,
+    return columns.to_row(
+        GuestCertificateRow,
+        row,
         certificate=fact.certificate,
         fingerprint=hashlib.sha256(fact.certificate).hexdigest(),
         file_format=fact.file_format,

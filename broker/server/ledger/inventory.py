@@ -10,7 +10,6 @@ import msgspec
 
 from broker.common.units import UnixSeconds
 from broker.server.ledger import login
-from broker.server.ledger.sql_common import decode_string_list_column
 from broker.server.ledger.ssh import CERTIFICATES_WITH_REVOCATIONS, REVOCATION_REASON, REVOKED_AT
 from broker.server.ledger.transactions import Store
 from broker.wire.inventory import HolderKind, get_renewal_method
@@ -185,9 +184,10 @@ class InventoryQueries(Store):
         """
         position = " AND (not_after, serial) > (?, ?)" if after else ""
         rows = [
-            _to_inventory_row(row)
+            row
             for source, values in _build_from_and_where(selection)
-            for row in self._fetch_all(
+            for row in self._fetch_rows(
+                InventoryRow,
                 f"SELECT {_COLUMNS} {source}{position} ORDER BY not_after, serial LIMIT ?",
                 (*values, *(after or ()), limit),
             )
@@ -247,12 +247,6 @@ class InventoryQueries(Store):
         """Return whether the key with this SPKI hash was revoked as compromised."""
         statement = "SELECT 1 FROM compromised_keys WHERE key_hash = ?"
         return self._fetch_one(statement, (key_hash,)) is not None
-
-
-def _to_inventory_row(row: tuple[Any, ...]) -> InventoryRow:
-    names = decode_string_list_column(row[5])
-    values: list[Any] = [row[0], HolderKind(row[1]), *row[2:5], names, *row[6:]]
-    return InventoryRow(*values)
 
 
 def _build_from_and_where(

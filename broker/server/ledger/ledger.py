@@ -19,9 +19,11 @@ from broker.common.units import UnixSeconds
 from broker.server.ledger import journal, projection
 from broker.server.ledger.acme import ACMEQueries
 from broker.server.ledger.backend import Backend, Connection
+from broker.server.ledger.backup_copies import BackupCopiesQueries
 from broker.server.ledger.dashboard_grants import DashboardGrantQueries
 from broker.server.ledger.enrollment import EnrollmentQueries
 from broker.server.ledger.external_root import ExternalRootQueries
+from broker.server.ledger.gaps import GapQueries
 from broker.server.ledger.guest_probes import GuestProbeQueries
 from broker.server.ledger.guest_queries import GuestQueries
 from broker.server.ledger.journal import ChainVerificationResult, RowMetadata
@@ -34,6 +36,7 @@ from broker.server.ledger.remote_workers import RemoteWorkerGrantQueries
 from broker.server.ledger.replica import JournalReplicationStore
 from broker.server.ledger.reporters import ReporterQueries
 from broker.server.ledger.reusable_invites import ReusableInviteQueries
+from broker.server.ledger.reviews import ReviewQueries
 from broker.server.ledger.revocation_queries import RevocationQueries
 from broker.server.ledger.rollover import RolloverQueries
 from broker.server.ledger.root_key import RootKeyQueries
@@ -42,6 +45,7 @@ from broker.server.ledger.shared_settings import SharedSettingsQueries
 from broker.server.ledger.sqlite.backend import SQLiteBackend
 from broker.server.ledger.sqlite.file import open_and_verify_ledger_file
 from broker.server.ledger.ssh import SSHQueries
+from broker.server.ledger.thefts import TheftQueries
 from broker.server.ledger.tokens import TokenQueries
 from broker.wire.codec import decode_journal_record, encode_journal_record
 from broker.wire.facts import AnyFact, CertificateDeploymentReported, CertificateRenewed
@@ -72,6 +76,10 @@ class Ledger(
     ExternalRootQueries,
     SharedSettingsQueries,
     ReporterQueries,
+    ReviewQueries,
+    TheftQueries,
+    GapQueries,
+    BackupCopiesQueries,
     RootKeyQueries,
     NotificationStore,
     JournalReplicationStore,

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from broker.common.units import UnixSeconds
-from broker.server.ledger import sql_common
+from broker.server.ledger import columns, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.sql_common import JournalRowContext
 from broker.server.ledger.transactions import Store
@@ -29,11 +29,11 @@ CERTIFICATES_WITH_REVOCATIONS = """login_certificates c
     LEFT JOIN ssh_revocations ca ON ca.usage = 'user' AND ca.item = a.user_hash"""
 REVOKED_AT = "coalesce(r.revoked_at, s.at, k.at, b.at, ca.at)"
 REVOCATION_REASON = "coalesce(r.reason, s.reason, k.reason, b.reason, ca.reason, '')"
-_CERTIFICATES = f"""SELECT {REVOKED_AT}, c.at, j.payload
+_CERTIFICATES = f"""SELECT {REVOKED_AT} AS revoked_at, c.at, j.payload
     FROM {CERTIFICATES_WITH_REVOCATIONS} JOIN journal j ON j.sequence = c.sequence"""  # noqa: S608 (constant SQL)
 _UNLISTED = "c.not_after >= ? AND r.serial IS NULL AND s.item IS NULL"
 _BLOCKS = """SELECT label, person_id, last_serial, term, reason, lifted,
-    (SELECT j.actor FROM journal j WHERE j.sequence = b.sequence) FROM login_blocks b"""
+    (SELECT j.actor FROM journal j WHERE j.sequence = b.sequence) AS actor FROM login_blocks b"""
 _SET_CONFIG = """INSERT INTO login_config VALUES (1, ?, ?, ?) ON CONFLICT (id) DO UPDATE
     SET config = excluded.config, at = excluded.at, stamp = excluded.stamp
     WHERE login_config.stamp < excluded.stamp"""
@@ -84,11 +84,7 @@ def apply_configured(
     fact: facts_login.LoginConfigured | facts_login.LoginDisabled,
     ctx: JournalRowContext,
 ) -> None:
-    config = None
-    if isinstance(fact, facts_login.LoginConfigured):
-        config = msgspec.to_builtins(fact.config)
-        if not fact.has_provider_options:  # a rebuild must equal the row of an earlier release
-            del config["client_secret"], config["trust_email"]
+    config = fact.config if isinstance(fact, facts_login.LoginConfigured) else None
     db.execute(_SET_CONFIG, (msgspec.json.encode(config).decode(), ctx.at, ctx.stamp.sort_key))
 
 
@@ -174,8 +170,9 @@ class LoginQueries(Store):
     def list_login_blocks(self, label: str, person_id: str = "") -> list[BlockRow]:
         """Return the blocks of a label or an account, including lifted ones, oldest first."""
         condition = "label = ? OR (person_id = ? AND person_id <> '')"
-        rows = self._fetch_all(f"{_BLOCKS} WHERE {condition} ORDER BY sequence", (label, person_id))
-        return [BlockRow(*row) for row in rows]
+        return self._fetch_rows(
+            BlockRow, f"{_BLOCKS} WHERE {condition} ORDER BY sequence", (label, person_id)
+        )
 
     def list_blocked_labels(self) -> list[str]:
         rows = self._fetch_all(
@@ -184,8 +181,7 @@ class LoginQueries(Store):
         return [row[0] for row in rows]
 
     def list_newest_login_blocks(self, limit: int) -> list[BlockRow]:
-        rows = self._fetch_all(f"{_BLOCKS} ORDER BY sequence DESC LIMIT ?", (limit,))
-        return [BlockRow(*row) for row in rows]
+        return self._fetch_rows(BlockRow, f"{_BLOCKS} ORDER BY sequence DESC LIMIT ?", (limit,))
 
     def list_login_certificates(self, label: str) -> list[LoginCertificateRow]:
         """Return a person's certificates, except those that expired before the last sign-in."""
@@ -196,7 +192,7 @@ class LoginQueries(Store):
 
     def list_unlisted_certificates_of_blocked(self, now: int) -> list[LoginCertificateRow]:
         """Return blocked people's unexpired certificates whose serial is not revoked by itself."""
-        blocks = [BlockRow(*row) for row in self._fetch_all(f"{_BLOCKS} WHERE lifted = 0")]
+        blocks = self._fetch_rows(BlockRow, f"{_BLOCKS} WHERE lifted = 0")
         labels, accounts = {b.label for b in blocks}, {b.person_id for b in blocks}
         rows = self._list_login_certificates(_UNLISTED, now) if blocks else ()
         return [row for row in rows if row.person_id in accounts or row.names & labels]
@@ -205,13 +201,11 @@ class LoginQueries(Store):
         self, where: str, value: str | int | bytes
     ) -> list[LoginCertificateRow]:
         statement = f"{_CERTIFICATES} WHERE {where} ORDER BY c.at, c.sequence"
-        return [_to_certificate_row(*row) for row in self._fetch_all(statement, (value,))]
+        return [_to_certificate_row(row) for row in self._fetch_all_named(statement, (value,))]
 
 
-def _to_certificate_row(
-    revoked_at: int | None, at: UnixSeconds, payload: bytes
-) -> LoginCertificateRow:
-    fact = sql_common.decode_and_unwrap_record(payload)
+def _to_certificate_row(row: columns.Columns) -> LoginCertificateRow:
+    fact = sql_common.decode_and_unwrap_record(row["payload"])
     assert isinstance(fact, facts_login.LoginUsed)
     return LoginCertificateRow(
         person_id=fact.person_id,
@@ -225,6 +219,6 @@ def _to_certificate_row(
         username=fact.username,
         certificate=fact.certificate,
         kind=fact.certificate_kind,
-        at=at,
-        revoked_at=revoked_at,
+        at=row["at"],
+        revoked_at=row["revoked_at"],
     )

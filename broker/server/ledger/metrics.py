@@ -11,8 +11,8 @@ from broker.wire.ids import Role, ServedState
 _CENSUS = """SELECT member_id, role, state, serving_until FROM members
     WHERE member_id > ? ORDER BY member_id LIMIT ?"""
 # The condition selects the partial index, which excludes members without a certificate.
-_BY_EXPIRY = """SELECT m.member_id, m.host, m.role, m.current_not_before, m.not_after, m.renew_at,
-        m.served, m.served_serial = m.current_serial
+_BY_EXPIRY = """SELECT m.member_id, m.host, m.role, m.current_not_before AS not_before,
+        m.not_after, m.renew_at, m.served, m.served_serial = m.current_serial AS is_newest
     FROM members m INDEXED BY members_serving
     WHERE m.state = 'active' AND m.serving_until >= 0
     ORDER BY m.serving_until, m.member_id LIMIT ?"""
@@ -52,11 +52,11 @@ class MemberExpiryRow(NamedTuple):
 class MetricQueries(ServedCertificateQueries):
     def list_members_page_for_metrics(self, after: str, limit: int) -> list[MemberCountRow]:
         """Return a page of members, including revoked ones, in ID order after `after`."""
-        return [MemberCountRow(*row) for row in self._fetch_all(_CENSUS, (after, limit))]
+        return self._fetch_rows(MemberCountRow, _CENSUS, (after, limit))
 
     def list_members_by_certificate_expiry(self, limit: int) -> list[MemberExpiryRow]:
         """Return active members ordered by the expiry of the certificate they serve."""
-        return [MemberExpiryRow(*row) for row in self._fetch_all(_BY_EXPIRY, (limit,))]
+        return self._fetch_rows(MemberExpiryRow, _BY_EXPIRY, (limit,))
 
     def get_latest_served_certificate_expiry(self) -> int | None:
         """Return the latest expiry of any active member's served certificate, or None."""

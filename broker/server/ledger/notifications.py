@@ -7,12 +7,13 @@ the journal. Both are written in the batch that makes the decision.
 # ruff: noqa: S608 (SQL is built from constants, never from input)
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
+from broker.server.ledger import columns
 from broker.server.ledger.transactions import Store
 from broker.wire import facts
 from broker.wire.notifications import NoticeEvent, Notification
@@ -41,7 +42,7 @@ _WAITING_APPROVALS = """SELECT approval_id, host, source, method FROM approvals
     WHERE state = 'pending' AND requested_at <= ? ORDER BY expires_at LIMIT ?"""
 
 _NEWER_EVENTS: tuple[NoticeEvent, ...] = ("problem.raised", "problem.resolved")
-"""Release 0.3.0 could not read an outbox with these after a downgrade, so only `key` has them."""
+"""Releases 0.4.0 and 0.5.0 stored these as `notify.test`, and only `key` has the real event."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _notification_decoder = msgspec.msgpack.Decoder(Notification)
@@ -92,25 +93,25 @@ class NotificationStore(Store):
     def list_alerts_by_subject_ids(self, subjects: Iterable[str]) -> list[AlertRow]:
         """Return the stored alerts about these members, approvals or terms."""
         ids_json = msgspec.json.encode(list(subjects)).decode()
-        return [_to_alert_row(row) for row in self._fetch_all(_ALERTS_BY_SUBJECT, (ids_json,))]
+        return self._fetch_rows(AlertRow, _ALERTS_BY_SUBJECT, (ids_json,))
 
     def list_alerts_by_subject_prefix(self, prefix: str) -> list[AlertRow]:
         statement = f"{_SELECT_ALERT} WHERE substr(about, 1, length(?1)) = ?1"
-        return [_to_alert_row(row) for row in self._fetch_all(statement, (prefix,))]
+        return self._fetch_rows(AlertRow, statement, (prefix,))
 
     def list_alerts(self, events: tuple[str, ...]) -> list[AlertRow]:
         statement = f"{_SELECT_ALERT} WHERE event IN ({', '.join('?' * len(events))})"
-        return [_to_alert_row(row) for row in self._fetch_all(statement, events)]
+        return self._fetch_rows(AlertRow, statement, events)
 
     def list_sent_alerts(self, limit: int) -> list[AlertRow]:
         """Return the alerts that the operator was notified of, newest first."""
         statement = f"{_SELECT_ALERT} WHERE told = 1 ORDER BY at DESC, about, event LIMIT ?"
-        return [_to_alert_row(row) for row in self._fetch_all(statement, (limit,))]
+        return self._fetch_rows(AlertRow, statement, (limit,))
 
     def list_unsent_alerts(self, event: NoticeEvent, limit: int) -> list[AlertRow]:
         """Return the alerts of one type that have not been sent yet, oldest first."""
         statement = f"{_SELECT_ALERT} WHERE event = ? AND told = 0 ORDER BY at, host LIMIT ?"
-        return [_to_alert_row(row) for row in self._fetch_all(statement, (event, limit))]
+        return self._fetch_rows(AlertRow, statement, (event, limit))
 
     def count_unsent_alerts(self, event: NoticeEvent) -> int:
         statement = "SELECT count(*) FROM troubles WHERE event = ? AND told = 0"
@@ -151,16 +152,16 @@ class NotificationStore(Store):
 
     def list_pending_outbox_entries(self) -> list[OutboxRow]:
         """Return the outbox entries with undelivered targets, oldest first."""
-        rows = self._fetch_all(f"{_SELECT_OUTBOX} WHERE state = 'waiting' ORDER BY number")
+        rows = self._fetch_all_named(f"{_SELECT_OUTBOX} WHERE state = 'waiting' ORDER BY number")
         return [_to_outbox_row(row) for row in rows]
 
     def list_outbox_entries(self, limit: int) -> list[OutboxRow]:
         """Return the newest outbox entries, newest first."""
-        rows = self._fetch_all(f"{_SELECT_OUTBOX} ORDER BY number DESC LIMIT ?", (limit,))
+        rows = self._fetch_all_named(f"{_SELECT_OUTBOX} ORDER BY number DESC LIMIT ?", (limit,))
         return [_to_outbox_row(row) for row in rows]
 
     def get_outbox_entry(self, notice_id: str) -> OutboxRow | None:
-        row = self._fetch_one(f"{_SELECT_OUTBOX} WHERE notice_id = ?", (notice_id,))
+        row = self._fetch_one_named(f"{_SELECT_OUTBOX} WHERE notice_id = ?", (notice_id,))
         return None if row is None else _to_outbox_row(row)
 
     def enqueue_notification(self, notice: Notification, targets: Iterable[str]) -> None:
@@ -170,7 +171,7 @@ class NotificationStore(Store):
             connection.execute(
                 """INSERT INTO notices (notice_id, body, state, attempts, tries)
                    VALUES (?, ?, 'waiting', 0, ?)""",
-                (notice.notice_id, _encode_notification(notice), tries),
+                (notice.notice_id, _encode(notice), tries),
             )
 
     def insert_outbox_entry(self, entry: OutboxRow) -> None:
@@ -182,7 +183,7 @@ class NotificationStore(Store):
                    VALUES (?, ?, ?, ?, ?)""",
                 (
                     notice.notice_id,
-                    _encode_notification(notice),
+                    _encode(notice),
                     entry.state,
                     entry.attempts,
                     tries,
@@ -207,7 +208,8 @@ class NotificationStore(Store):
             return []
         order = "ORDER BY state = 'waiting', number LIMIT ?"
         deleted = [
-            _to_outbox_row(row) for row in self._fetch_all(f"{_SELECT_OUTBOX} {order}", (excess,))
+            _to_outbox_row(row)
+            for row in self._fetch_all_named(f"{_SELECT_OUTBOX} {order}", (excess,))
         ]
         with self._join_or_begin_transaction() as connection:
             connection.executemany(
@@ -216,23 +218,12 @@ class NotificationStore(Store):
         return [entry for entry in deleted if entry.state == "waiting"]
 
 
-def _to_alert_row(row: tuple[Any, ...]) -> AlertRow:
-    return AlertRow._make((*row[:7], bool(row[7])))
-
-
-def _encode_notification(notice: Notification) -> bytes:
-    is_newer = notice.event in _NEWER_EVENTS
-    return _encode(replace(notice, event="notify.test") if is_newer else notice)
-
-
 def _decode_notification(body: bytes) -> Notification:
     notice = _notification_decoder.decode(body)
     event = next((e for e in _NEWER_EVENTS if notice.key.startswith(f"{e}:")), notice.event)
     return replace(notice, event=event)
 
 
-def _to_outbox_row(row: tuple[Any, ...]) -> OutboxRow:
-    number, body, state, attempts, tries = row
-    return OutboxRow(
-        number, _decode_notification(body), state, attempts, _tries_decoder.decode(tries)
-    )
+def _to_outbox_row(row: columns.Columns) -> OutboxRow:
+    notice, tries = _decode_notification(row["body"]), _tries_decoder.decode(row["tries"])
+    return columns.to_row(OutboxRow, row, notice=notice, tries=tries)

@@ -1,32 +1,38 @@
-"""Index the journal records of who owns a credential, and whose access has ended."""
+"""The tables of who owns a credential, and of the times that a person's access was ended."""
 
-from broker.server.ledger import shared_settings, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.split_brain_merge_queries import HistoryRecord, MergeQueries
+from broker.server.ledger.sql_common import JournalRowContext
 from broker.wire.facts import AccessEnded, OwnerSet
 
-_OWNER = "SELECT sequence FROM shared_settings WHERE feature = ?"
-_ENDINGS_KEY = "ended access"
+_SET_OWNER = """INSERT INTO owners (credential_id, what, name, person, is_unconfirmed, sequence,
+        stamp) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
+    ON CONFLICT (credential_id) DO UPDATE SET what = ?2, name = ?3, person = ?4,
+        is_unconfirmed = ?5, sequence = ?6, stamp = ?7 WHERE owners.stamp < ?7"""
+_OWNER = """SELECT credential_id, what, name, person, is_unconfirmed FROM owners
+    WHERE credential_id = ?"""
 
 
-def apply_owner_set(db: Connection, fact: OwnerSet, ctx: sql_common.JournalRowContext) -> None:
-    shared_settings.point_to_row(db, shared_settings.OWNER_PREFIX + fact.credential_id, ctx)
+def apply_owner_set(db: Connection, fact: OwnerSet, ctx: JournalRowContext) -> None:
+    """The last writer wins."""
+    owner = (fact.credential_id, fact.what, fact.name, fact.person, fact.is_unconfirmed)
+    db.execute(_SET_OWNER, (*owner, ctx.sequence, ctx.stamp.sort_key))
 
 
-def apply_access_ended(
-    db: Connection, _fact: AccessEnded, ctx: sql_common.JournalRowContext
-) -> None:
-    sql_common.index_journal_row_by_holder(db, _ENDINGS_KEY, ctx.sequence)
+def apply_access_ended(db: Connection, _fact: AccessEnded, ctx: JournalRowContext) -> None:
+    db.execute("INSERT INTO access_endings VALUES (?, ?)", (ctx.sequence, ctx.stamp.sort_key))
 
 
 class OwnerQueries(MergeQueries):
     def get_owner(self, credential_id: str) -> OwnerSet | None:
-        record = self.get_owner_record(credential_id)
-        return record.fact if record and isinstance(record.fact, OwnerSet) else None
+        return self._fetch_row(OwnerSet, _OWNER, (credential_id,))
 
     def get_owner_record(self, credential_id: str) -> HistoryRecord | None:
-        row = self._fetch_one(_OWNER, (shared_settings.OWNER_PREFIX + credential_id,))
+        statement = "SELECT sequence FROM owners WHERE credential_id = ?"
+        row = self._fetch_one(statement, (credential_id,))
         return self._read_history_record(row[0]) if row else None
 
     def list_access_endings(self) -> list[HistoryRecord]:
-        return self.list_name_and_account_change_records(_ENDINGS_KEY)
+        """Return the `AccessEnded` records, sorted by logical timestamp."""
+        rows = self._fetch_all("SELECT sequence FROM access_endings ORDER BY stamp, sequence")
+        return [self._read_history_record(sequence) for (sequence,) in rows]

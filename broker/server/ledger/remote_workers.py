@@ -7,16 +7,12 @@ is revoked, because the intended key is unknown and re-enrolling is cheap.
 A grant also ends when its member is no longer active. A member that rejoins needs a new one.
 """
 
-from typing import Any
-
-from broker.common.units import UnixSeconds
+from broker.server.ledger import columns, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.rows import WorkerGrantRow
 from broker.server.ledger.sql_common import JournalRowContext, add_on_conflict_clause_if_merged
 from broker.server.ledger.transactions import Store
 from broker.wire import facts
-from broker.wire.codec import decode_journal_record
-from broker.wire.facts import RecordMergedFromFormerPrimary
 
 _ENROLL = """INSERT INTO worker_grants (sequence, grant_id, member_id, host, enrolled_at)
              VALUES (?, ?, ?, ?, ?)"""
@@ -54,9 +50,9 @@ def apply_worker_grant_revoked(
     db.execute(_REVOKE, (fact.grant_id, ctx.sequence))
 
 
-_SELECT_GRANT = """SELECT g.grant_id, g.member_id, coalesce(m.host, g.host), g.enrolled_at, j.actor,
-        j.payload, coalesce(k.public_key, ''),
-        r.grant_id IS NOT NULL OR coalesce(m.state, '') <> 'active'
+_SELECT_GRANT = """SELECT g.grant_id, g.member_id, coalesce(m.host, g.host) AS host,
+        g.enrolled_at, j.actor, j.payload, coalesce(k.public_key, '') AS public_key,
+        r.grant_id IS NOT NULL OR coalesce(m.state, '') <> 'active' AS is_ended
     FROM worker_grants g JOIN journal j ON j.sequence = g.sequence
     LEFT JOIN members m ON m.member_id = g.member_id
     LEFT JOIN worker_keys k ON k.grant_id = g.grant_id
@@ -84,7 +80,7 @@ class RemoteWorkerGrantQueries(Store):
 
         If a split brain created two, return the one that was bound first.
         """
-        row = self._fetch_one(_BY_KEY, (public_key,))
+        row = self._fetch_one_named(_BY_KEY, (public_key,))
         return None if row is None else _to_worker_grant_row(row)
 
     def list_worker_grants_for_member(self, member_id: str) -> list[WorkerGrantRow]:
@@ -92,28 +88,19 @@ class RemoteWorkerGrantQueries(Store):
 
         A split brain can leave more than one.
         """
-        return [_to_worker_grant_row(row) for row in self._fetch_all(_BY_MEMBER, (member_id,))]
+        return [
+            _to_worker_grant_row(row) for row in self._fetch_all_named(_BY_MEMBER, (member_id,))
+        ]
 
     def workers(self, limit: int) -> list[WorkerGrantRow]:
         """Return the remote worker grants, including revoked ones, newest first."""
-        return [_to_worker_grant_row(row) for row in self._fetch_all(_NEWEST, (limit,))]
+        return [_to_worker_grant_row(row) for row in self._fetch_all_named(_NEWEST, (limit,))]
 
     def was_worker_key_ever_registered(self, public_key: str) -> bool:
         """Return whether any grant, active or not, has been bound to this key."""
         return self._fetch_int(_USED, (public_key,)) > 0
 
 
-def _to_worker_grant_row(row: tuple[Any, ...]) -> WorkerGrantRow:
-    grant_id, member_id, host, enrolled_at, actor, payload, public_key, is_ended = row
-    fact = decode_journal_record(payload)
-    # An adopted row's actor is the merging node; the original actor is in its origin.
-    enrolled_by = fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else actor
-    return WorkerGrantRow(
-        grant_id=grant_id,
-        member_id=member_id,
-        host=host,
-        public_key=public_key,
-        enrolled_at=UnixSeconds(enrolled_at),
-        enrolled_by=enrolled_by,
-        is_ended=bool(is_ended),
-    )
+def _to_worker_grant_row(row: columns.Columns) -> WorkerGrantRow:
+    enrolled_by = sql_common.get_original_actor(row["actor"], row["payload"])
+    return columns.to_row(WorkerGrantRow, row, enrolled_by=enrolled_by)

@@ -6,8 +6,6 @@ against the limit once it is redeemed, and while its join waits for approval.
 
 # ruff: noqa: S608 (SQL is built from constants, never from input)
 
-from typing import Any
-
 import msgspec
 
 from broker.common.units import UnixSeconds
@@ -77,26 +75,25 @@ def mark_revoked(db: Connection, invite_id: str, ctx: sql_common.JournalRowConte
 
 class ReusableInviteQueries(MergeQueries):
     def get_reusable_invite(self, invite_id: str) -> ReusableInviteRow | None:
-        row = self._fetch_one(f"{_SELECT} WHERE invite_id = ?", (invite_id,))
-        return None if row is None else _to_row(row)
+        return self._fetch_row(ReusableInviteRow, f"{_SELECT} WHERE invite_id = ?", (invite_id,))
 
     def find_reusable_invites(self, id_prefix: str) -> list[ReusableInviteRow]:
         """Return up to two invites whose ID has this hex prefix, enough to detect ambiguity."""
         statement = f"{_SELECT} WHERE invite_id >= ? AND invite_id < ? LIMIT 2"
-        return [_to_row(row) for row in self._fetch_all(statement, (id_prefix, f"{id_prefix}g"))]
+        return self._fetch_rows(ReusableInviteRow, statement, (id_prefix, f"{id_prefix}g"))
 
     def find_reusable_invite_of_member(self, member_id: str) -> ReusableInviteRow | None:
-        row = self._fetch_one(_BY_MEMBER, (member_id,))
-        return None if row is None else _to_row(row)
+        return self._fetch_row(ReusableInviteRow, _BY_MEMBER, (member_id,))
 
     def list_reusable_invites(self, limit: int) -> list[ReusableInviteRow]:
         """Return the newest ones, in any state."""
-        rows = self._fetch_all(f"{_SELECT} ORDER BY sequence DESC LIMIT ?", (limit,))
-        return [_to_row(row) for row in rows]
+        return self._fetch_rows(
+            ReusableInviteRow, f"{_SELECT} ORDER BY sequence DESC LIMIT ?", (limit,)
+        )
 
     def list_reusable_invites_in_force(self, now: int) -> list[ReusableInviteRow]:
         """Return those that are neither revoked nor expired, newest first. Some may be spent."""
-        return [_to_row(row) for row in self._fetch_all(_IN_FORCE, (now,))]
+        return self._fetch_rows(ReusableInviteRow, _IN_FORCE, (now,))
 
     def list_revoked_invite_ids(self, limit: int) -> list[str]:
         return [row[0] for row in self._fetch_all(_REVOKED_IDS, (limit,))]
@@ -114,9 +111,3 @@ class ReusableInviteQueries(MergeQueries):
     def get_history_record(self, sequence: int) -> HistoryRecord:
         """Return the record of a redemption or a revocation, with its logical timestamps."""
         return self._read_history_record(sequence)
-
-
-def _to_row(row: tuple[Any, ...]) -> ReusableInviteRow:
-    networks = sql_common.decode_string_list_column(row[6])
-    values: list[Any] = [*row[:6], networks, bool(row[7]), bool(row[8])]
-    return ReusableInviteRow(*values)

@@ -7,9 +7,9 @@ split-brain merge, because it depends on one primary's view of all members, whic
 primary must establish itself.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from broker.server.ledger import sql_common
+from broker.server.ledger import root_key, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.rows import RolloverRow
 from broker.server.ledger.transactions import Store
@@ -44,7 +44,10 @@ def apply_rollover_started(
         fact.root_crl,
         ctx.at,
     )
-    _require_update_and_flag_bundle(db, ctx, db.execute(_START, row).rowcount)
+    is_started = db.execute(_START, row).rowcount
+    _require_update_and_flag_bundle(db, ctx, is_started)
+    if is_started:
+        root_key.add_copy(db, fact, ctx)
 
 
 def apply_rollover_finished(
@@ -101,8 +104,8 @@ _CERTIFIED_BEFORE = """SELECT m.host FROM members m WHERE m.state = 'active' AND
 
 
 # Search the payload for the key ID in SQL. Parsing each certificate is ten times slower.
-_ISSUER_STATUS = """SELECT m.member_id, m.host, m.current_serial, m.served_serial,
-        m.not_after >= ? AND instr(j.payload, ?) > 0
+_ISSUER_STATUS = """SELECT m.member_id, m.host, m.current_serial AS serial, m.served_serial,
+        m.not_after >= ? AND instr(j.payload, ?) > 0 AS is_old
     FROM members m LEFT JOIN journal j ON j.sequence = m.current_sequence
     WHERE m.state = 'active' AND m.host > ? ORDER BY m.host LIMIT ?"""
 
@@ -131,15 +134,15 @@ class MemberIssuerRow(NamedTuple):
 class RolloverQueries(Store):
     def rollover(self) -> RolloverRow | None:
         """Return the open rollover, if any."""
-        return _to_rollover_row(self._fetch_one(_READ_OPEN))
+        return self._fetch_row(RolloverRow, _READ_OPEN)
 
     def find_rollover_by_new_root_pin(self, pin: str) -> RolloverRow | None:
         """Return the rollover that created the CA with this pin, in any phase."""
-        return _to_rollover_row(self._fetch_one(f"{_ROLLOVER} WHERE pin = ?", (pin,)))
+        return self._fetch_row(RolloverRow, f"{_ROLLOVER} WHERE pin = ?", (pin,))
 
     def rollovers(self) -> list[RolloverRow]:
         """Return all rollovers, oldest first."""
-        return [RolloverRow(*row) for row in self._fetch_all(f"{_ROLLOVER} ORDER BY sequence", ())]
+        return self._fetch_rows(RolloverRow, f"{_ROLLOVER} ORDER BY sequence", ())
 
     def list_members_flagging_certs_from_ca(
         self, key_id: bytes, now: int, after: str, limit: int
@@ -152,10 +155,8 @@ class RolloverQueries(Store):
             after: Start after this host.
             limit: Maximum number of members; negative for all (1 to 2 microseconds each).
         """
-        rows = self._fetch_all(
-            _ISSUER_STATUS, (now, key_id, after, limit if limit >= 0 else NO_LIMIT)
-        )
-        return [MemberIssuerRow(row[0], row[1], row[2], row[3], bool(row[4])) for row in rows]
+        values = (now, key_id, after, limit if limit >= 0 else NO_LIMIT)
+        return self._fetch_rows(MemberIssuerRow, _ISSUER_STATUS, values)
 
     def find_host_with_cert_issued_before(self, sequence: int, now: int) -> str:
         """Return a host whose valid certificate predates row `sequence`, or an empty string."""
@@ -167,7 +168,3 @@ class RolloverQueries(Store):
         row = self._fetch_one(_CROSS, (pin,))
         fact = None if row is None else sql_common.decode_and_unwrap_record(row[0])
         return fact.cross if isinstance(fact, facts.RolloverStarted) else b""
-
-
-def _to_rollover_row(row: tuple[Any, ...] | None) -> RolloverRow | None:
-    return None if row is None else RolloverRow(*row)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from broker.server.ledger import sql_common
 from broker.server.ledger.backend import Connection
-from broker.server.ledger.guest_projection import revoke_guests_owned_by_member
+from broker.server.ledger.guest_projection import revoke_services_of_member
 from broker.server.ledger.revocation_projection import block_keys_if_compromised
 from broker.wire import facts
 
@@ -382,7 +382,7 @@ def apply_member_revoked(
         db.execute("UPDATE totals SET members_active = members_active - 1 WHERE id = 1")
     else:
         db.execute(_SET_REVOKED_AT, (ctx.at, fact.member_id))
-    revoke_guests_owned_by_member(db, fact.member_id, fact.reason, ctx)
+    revoke_services_of_member(db, fact.member_id, fact.reason, ctx)
     sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 

@@ -10,9 +10,8 @@ plan.
 import functools
 import hashlib
 from collections.abc import Iterable
-from typing import Any
 
-from broker.server.ledger import sql_common
+from broker.server.ledger import columns, sql_common
 from broker.server.ledger.rows import CertificateRow, CertifiedKeyRow, MemberRow, RevokedHostNameRow
 from broker.server.ledger.split_brain_merge_queries import MergeQueries
 from broker.wire.facts import CertificateIssued, CertificateRenewed, MemberRenamed
@@ -46,6 +45,10 @@ _RENAMED = """SELECT renamed_sequence FROM members
     WHERE host = ? AND state = 'active' ORDER BY stamp LIMIT 1"""
 
 
+_JOINS = """SELECT sequence FROM members WHERE host = ?
+    AND sequence <= (SELECT sequence FROM members WHERE member_id = ?) ORDER BY sequence DESC"""
+
+
 class HostNameHistoryQueries(MergeQueries):
     """Queries about current and former holders of a name."""
 
@@ -56,10 +59,13 @@ class HostNameHistoryQueries(MergeQueries):
         fact = sql_common.decode_and_unwrap_record(row.payload) if row is not None else None
         return fact.before if isinstance(fact, MemberRenamed) else ""
 
+    def list_join_sequences_of_name(self, host: str, member_id: str) -> list[int]:
+        """Return the rows that enrolled this member and its earlier namesakes, the latest first."""
+        return [row[0] for row in self._fetch_all(_JOINS, (host, member_id))]
+
     def find_revocation_blocking_host_name(self, host: str) -> RevokedHostNameRow | None:
         """Return the revocation that blocks reuse of this host name, or None if there is none."""
-        row = self._fetch_one(_BAR, (host,))
-        return None if row is None else RevokedHostNameRow(*row)
+        return self._fetch_row(RevokedHostNameRow, _BAR, (host,))
 
     def invite_is_newer_than_member(self, invite_id: str, member_id: str) -> bool:
         """Return whether the invite is newer than the member's join, rename and revocation."""
@@ -87,18 +93,16 @@ KEY_LOOKBACK = 64
 _MEMBER = """m.member_id, m.host, m.state, m.role, m.sans, m.endpoint, m.joined_at, m.method,
     m.current_serial, m.revoked_at, m.served, m.served_serial, m.served_detail, m.last_error,
     m.nominated, m.served_at, m.serving_until, m.holder_key"""
-_MEMBER_WIDTH = 18
 
-_CERTIFICATE = """c.serial, c.member_id, m.host, c.key_hash, c.not_before, c.not_after, c.renew_at,
+_CERTIFICATE = """c.serial, c.key_hash, c.not_before, c.not_after, c.renew_at,
     CASE WHEN m.state = 'revoked' OR c.sequence < m.outgrown_sequence
             OR EXISTS (SELECT 1 FROM revoked_serials r WHERE r.serial = c.serial) THEN 'revoked'
-         WHEN c.serial = m.current_serial THEN 'active' ELSE 'superseded' END, j.payload"""
+         WHEN c.serial = m.current_serial THEN 'active' ELSE 'superseded' END
+        AS certificate_state, j.payload"""
 _JOIN = """certificates c JOIN members m ON m.member_id = c.member_id
     JOIN journal j ON j.sequence = c.sequence"""
-JOIN_CURRENT_CERTIFICATE = """LEFT JOIN certificates c ON c.sequence = m.current_sequence
+_JOIN_CURRENT_CERTIFICATE = """LEFT JOIN certificates c ON c.sequence = m.current_sequence
     LEFT JOIN journal j ON j.sequence = c.sequence"""
-MEMBER_CERTIFICATE_COLUMNS = f"{_MEMBER}, {_CERTIFICATE}"
-"""The member (`m`) and certificate (`c`, `j`) columns that `to_member_with_certificate` reads."""
 
 _BY_HOST = f"SELECT {_MEMBER} FROM members m WHERE m.host = ?"
 _ACTIVE_OF_HOST = f"{_BY_HOST} AND m.state = 'active' ORDER BY m.stamp LIMIT 1"
@@ -122,7 +126,8 @@ _MEMBER_CERTIFICATES = f"""WITH RECURSIVE held (sequence, place) AS (
         SELECT current_sequence, 0 FROM members WHERE member_id = ?1 UNION ALL
         SELECT p.previous, held.place + 1 FROM held
         JOIN certificates p ON p.sequence = held.sequence WHERE held.place + 1 < ?2)
-    SELECT {_CERTIFICATE} FROM held CROSS JOIN {_JOIN} WHERE c.sequence = held.sequence"""
+    SELECT m.member_id, m.host, {_CERTIFICATE} FROM held CROSS JOIN {_JOIN}
+    WHERE c.sequence = held.sequence"""
 _NEWEST_FIRST = f"{_MEMBER_CERTIFICATES} ORDER BY held.place"
 # Selects only the columns that renewal needs, which avoids reading the journal.
 _KEYS = """WITH RECURSIVE held (previous, key_hash, not_before, not_after, place) AS (
@@ -135,7 +140,7 @@ _KEYS = """WITH RECURSIVE held (previous, key_hash, not_before, not_after, place
 
 # One row per host: the oldest active member, which owns the name, or else its latest holder.
 _PAGE = f"""SELECT {_MEMBER}, {_CERTIFICATE} FROM members m INDEXED BY members_by_host
-    {JOIN_CURRENT_CERTIFICATE}
+    {_JOIN_CURRENT_CERTIFICATE}
     WHERE m.host > ? AND NOT EXISTS (
         SELECT 1 FROM members n WHERE n.host = m.host AND n.member_id <> m.member_id
             AND CASE WHEN m.state = 'active' THEN n.state = 'active' AND n.stamp < m.stamp
@@ -143,7 +148,7 @@ _PAGE = f"""SELECT {_MEMBER}, {_CERTIFICATE} FROM members m INDEXED BY members_b
                     > max(m.sequence, m.name_sequence) END)
     ORDER BY m.host LIMIT ?"""
 _DUE = f"""SELECT {_MEMBER}, {_CERTIFICATE} FROM members m INDEXED BY members_due
-    {JOIN_CURRENT_CERTIFICATE}
+    {_JOIN_CURRENT_CERTIFICATE}
     WHERE m.state = 'active' AND m.renew_at <= ?1 AND m.renew_at >= ?3
         AND (m.renew_at, m.member_id) > (?3, ?4)
     ORDER BY m.renew_at, m.member_id LIMIT ?2"""
@@ -186,21 +191,23 @@ class RosterQueries(HostNameHistoryQueries):
 
     def member_by_host(self, host: str) -> MemberRow | None:
         """Return the active member with this name; the older one if a split brain created two."""
-        return _to_member_row_or_none(self._fetch_one(_ACTIVE_OF_HOST, (host,)))
+        return self._fetch_row(MemberRow, _ACTIVE_OF_HOST, (host,))
 
     def find_latest_member_by_host(self, host: str) -> MemberRow | None:
         """Return the latest member to hold this name, whether active or revoked."""
-        return _to_member_row_or_none(self._fetch_one(_LATEST_OF_HOST, (host,)))
+        return self._fetch_row(MemberRow, _LATEST_OF_HOST, (host,))
 
     def member(self, member_id: str) -> MemberRow | None:
         """Return a member, whether active or revoked."""
-        return _to_member_row_or_none(self._fetch_one(_BY_ID, (member_id,)))
+        return self._fetch_row(MemberRow, _BY_ID, (member_id,))
 
     def list_members_page(
         self, after: str, limit: int
     ) -> list[tuple[MemberRow, CertificateRow | None]]:
         """Return one member per host name after `after`, each with its current certificate."""
-        return [to_member_with_certificate(row) for row in self._fetch_all(_PAGE, (after, limit))]
+        return [
+            _to_member_with_certificate(row) for row in self._fetch_all_named(_PAGE, (after, limit))
+        ]
 
     def member_names_page(
         self, after: str, limit: int
@@ -221,11 +228,11 @@ class RosterQueries(HostNameHistoryQueries):
 
     def list_ca_key_holders(self) -> list[MemberRow]:
         """Return active members that are primary or standby, oldest first."""
-        return [_to_member_row(row) for row in self._fetch_all(_KEY_HOLDERS)]
+        return self._fetch_rows(MemberRow, _KEY_HOLDERS)
 
     def list_nominated_standbys(self) -> list[MemberRow]:
         """Return active members that are nominated as standbys but do not have the CA key yet."""
-        return [_to_member_row(row) for row in self._fetch_all(_NOMINATED)]
+        return self._fetch_rows(MemberRow, _NOMINATED)
 
     def get_role_assignment_sequence(self, member_id: str) -> tuple[int, bool]:
         """Return (sequence, is_merged) for the journal entry that set a member's role.
@@ -249,10 +256,8 @@ class RosterQueries(HostNameHistoryQueries):
 
     def certificate(self, serial: str) -> tuple[MemberRow, CertificateRow] | None:
         """Return the certificate with this serial number and the member it was issued to."""
-        row = self._fetch_one(_BY_SERIAL, (serial,))
-        return (
-            None if row is None else (_to_member_row(row), _to_certificate_row(row[_MEMBER_WIDTH:]))
-        )
+        row = self._fetch_one_named(_BY_SERIAL, (serial,))
+        return None if row is None else (columns.to_row(MemberRow, row), _to_certificate_row(row))
 
     def list_member_certificates(self, member_id: str, limit: int) -> list[CertificateRow]:
         """Return a member's certificates, newest first.
@@ -260,16 +265,17 @@ class RosterQueries(HostNameHistoryQueries):
         Those merged after a split brain may be out of order, except for the current one.
         """
         return [
-            _to_certificate_row(row) for row in self._fetch_all(_NEWEST_FIRST, (member_id, limit))
+            _to_certificate_row(row)
+            for row in self._fetch_all_named(_NEWEST_FIRST, (member_id, limit))
         ]
 
     def list_member_key_hashes(self, member_id: str, limit: int) -> list[CertifiedKeyRow]:
         """Return the keys of a member's certificates, newest first."""
-        return [CertifiedKeyRow(*row) for row in self._fetch_all(_KEYS, (member_id, limit))]
+        return self._fetch_rows(CertifiedKeyRow, _KEYS, (member_id, limit))
 
     def find_certificate_by_key_hash(self, member_id: str, key_hash: str) -> CertificateRow | None:
         """Return the newest certificate for this key among the member's last `KEY_LOOKBACK`."""
-        row = self._fetch_one(_BY_KEY, (member_id, KEY_LOOKBACK, key_hash))
+        row = self._fetch_one_named(_BY_KEY, (member_id, KEY_LOOKBACK, key_hash))
         return None if row is None else _to_certificate_row(row)
 
     def members_due_for_renewal(
@@ -279,8 +285,8 @@ class RosterQueries(HostNameHistoryQueries):
 
         `after` is the (renew_at, member_id) of the last row of the previous page.
         """
-        rows = self._fetch_all(_DUE, (now, limit, *after))
-        return [(_to_member_row(row), _to_certificate_row(row[_MEMBER_WIDTH:])) for row in rows]
+        rows = self._fetch_all_named(_DUE, (now, limit, *after))
+        return [(columns.to_row(MemberRow, row), _to_certificate_row(row)) for row in rows]
 
     def get_earliest_renewal_time_after(self, now: int) -> int | None:
         """Return the earliest renewal time after `now` of any active member."""
@@ -296,8 +302,12 @@ class RosterQueries(HostNameHistoryQueries):
         queries = [(_ACTIVE_OF_HOST, host) for host in hosts]
         queries += [(_BY_EXTRA_SAN, f'"{san}"') for san in sans]
         queries += [(_BY_SAN_TEXT, f'{suffix}"')] if suffix else []
-        rows = {row[0]: row for query, value in queries for row in self._fetch_all(query, (value,))}
-        return [_to_member_row(row) for row in rows.values()]
+        found = {
+            member.member_id: member
+            for query, value in queries
+            for member in self._fetch_rows(MemberRow, query, (value,))
+        }
+        return list(found.values())
 
     def revoked_members(self) -> list[str]:
         """Return the ids of all revoked members, in the order of revocation."""
@@ -308,7 +318,7 @@ class RosterQueries(HostNameHistoryQueries):
     def list_active_members(self) -> list[MemberRow]:
         """Return all active members, sorted by host. Use it only for rare operator requests."""
         statement = f"SELECT {_MEMBER} FROM members m WHERE m.state = 'active' ORDER BY m.host"
-        return [_to_member_row(row) for row in self._fetch_all(statement)]
+        return self._fetch_rows(MemberRow, statement)
 
     def list_active_member_ids_and_hosts(self) -> list[tuple[str, str]]:
         """Return (member_id, host) of all active members, sorted by host.
@@ -344,19 +354,15 @@ class RosterQueries(HostNameHistoryQueries):
         return None if row is None or row[0] is None else int(row[0])
 
 
-def _to_member_row(row: tuple[Any, ...]) -> MemberRow:
-    lists = (sql_common.decode_string_list_column(row[4]), sql_common.decode_endpoint(row[5]))
-    values: list[Any] = [*row[:4], *lists, *row[6:14], bool(row[14]), *row[15:_MEMBER_WIDTH]]
-    return MemberRow(*values)
-
-
-def _to_member_row_or_none(row: tuple[Any, ...] | None) -> MemberRow | None:
-    return None if row is None else _to_member_row(row)
-
-
-def _to_certificate_row(row: tuple[Any, ...]) -> CertificateRow:
-    values: list[Any] = [*row[:8], *_extract_certificate_and_fingerprint(row[8])]
-    return CertificateRow(*values)
+def _to_certificate_row(row: columns.Columns) -> CertificateRow:
+    der, fingerprint = _extract_certificate_and_fingerprint(row["payload"])
+    return columns.to_row(
+        CertificateRow,
+        row,
+        state=row["certificate_state"],
+        certificate=der,
+        fingerprint=fingerprint,
+    )
 
 
 @functools.lru_cache(maxsize=CERTIFICATE_CACHE_SIZE)
@@ -367,12 +373,9 @@ def _extract_certificate_and_fingerprint(payload: bytes) -> tuple[bytes, str]:
     return fact.certificate, hashlib.sha256(fact.certificate).hexdigest()
 
 
-def to_member_with_certificate(row: tuple[Any, ...]) -> tuple[MemberRow, CertificateRow | None]:
-    """Convert a row of `MEMBER_CERTIFICATE_COLUMNS` to a member and its certificate, if any."""
-    certificate_columns = row[_MEMBER_WIDTH:]
-    return _to_member_row(row), None if certificate_columns[0] is None else _to_certificate_row(
-        certificate_columns
-    )
+def _to_member_with_certificate(row: columns.Columns) -> tuple[MemberRow, CertificateRow | None]:
+    certificate = None if row["serial"] is None else _to_certificate_row(row)
+    return columns.to_row(MemberRow, row), certificate
 
 
 NEVER = 2**62
@@ -384,8 +387,8 @@ COUNT_LIMIT = 10_000
 
 
 # A member without a certificate has a null expiry, which the comparison excludes.
-_EXPIRING = f"""SELECT {MEMBER_CERTIFICATE_COLUMNS} FROM members m INDEXED BY members_serving
-    {JOIN_CURRENT_CERTIFICATE}
+_EXPIRING = f"""SELECT {_MEMBER}, {_CERTIFICATE} FROM members m INDEXED BY members_serving
+    {_JOIN_CURRENT_CERTIFICATE}
     WHERE m.state = 'active' AND m.serving_until < ?1 AND m.serving_until >= ?3
         AND (m.serving_until, m.member_id) > (?3, ?4)
     ORDER BY m.serving_until, m.member_id LIMIT ?2"""
@@ -395,8 +398,8 @@ _EXPIRING_COUNT = """SELECT count(*) FROM (SELECT 1 FROM members m INDEXED BY me
     WHERE m.state = 'active' AND m.serving_until < ?1 AND m.serving_until >= 0 LIMIT ?2) AS found"""
 
 
-_RENEWAL_PROBLEMS = f"""SELECT {MEMBER_CERTIFICATE_COLUMNS} FROM members m
-    INDEXED BY members_troubled {JOIN_CURRENT_CERTIFICATE}
+_RENEWAL_PROBLEMS = f"""SELECT {_MEMBER}, {_CERTIFICATE} FROM members m
+    INDEXED BY members_troubled {_JOIN_CURRENT_CERTIFICATE}
     WHERE m.state = 'active' AND (m.served IN ('stale', 'failed') OR m.last_error <> ''
         OR m.served_serial NOT IN ('', m.current_serial))
     ORDER BY m.current_sequence LIMIT ?1"""
@@ -417,8 +420,8 @@ class ServedCertificateQueries(RosterQueries):
         `after` is the (serving_until, member_id) of the last row of the previous page.
         """
         return [
-            to_member_with_certificate(row)
-            for row in self._fetch_all(_EXPIRING, (before, limit, *after))
+            _to_member_with_certificate(row)
+            for row in self._fetch_all_named(_EXPIRING, (before, limit, *after))
         ]
 
     def count_members_expiring_before(self, before: int) -> int:
@@ -437,5 +440,6 @@ class ServedCertificateQueries(RosterQueries):
         Ordered by the age of the newest certificate, so deployments still in progress come last.
         """
         return [
-            to_member_with_certificate(row) for row in self._fetch_all(_RENEWAL_PROBLEMS, (limit,))
+            _to_member_with_certificate(row)
+            for row in self._fetch_all_named(_RENEWAL_PROBLEMS, (limit,))
         ]

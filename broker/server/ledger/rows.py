@@ -6,7 +6,6 @@ import msgspec
 
 from broker.common.units import UnixSeconds
 from broker.wire.base import RedactedRepr, with_schema_name
-from broker.wire.facts import ConflictSide
 from broker.wire.guests import GuestUse, get_service_name
 from broker.wire.ids import Role, ServedState
 from broker.wire.node import NodeEndpoint
@@ -193,7 +192,8 @@ class GuestRow(msgspec.Struct, frozen=True):
 
     Subdomains of the domains in `below` require an ACME challenge. `host_id` is the member
     that renews it, if any. `revoked_at` is None while it is active. `stamp` is the logical
-    timestamp of its creation.
+    timestamp of its creation. `follows_policy` means that a service gets the policy's lifetime
+    instead of `lifetime_s`.
     """
 
     guest_id: str
@@ -207,6 +207,7 @@ class GuestRow(msgspec.Struct, frozen=True):
     revoked_at: UnixSeconds | None = None
     reason: str = ""
     stamp: str = ""
+    follows_policy: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -275,20 +276,6 @@ class ACMEOrderRow(msgspec.Struct, frozen=True):
     not_after: UnixSeconds | None = None
     serial: str = ""
     replaces: str = ""
-
-
-class ConflictReviewRow(msgspec.Struct, frozen=True):
-    """A split-brain merge conflict that was resolved automatically and awaits review."""
-
-    review_id: str
-    rule: str
-    subject: str
-    kept: str
-    lost: str
-    at: UnixSeconds
-    sequence: int
-    kept_side: ConflictSide | None = None
-    lost_side: ConflictSide | None = None
 
 
 class RolloverRow(RedactedRepr, msgspec.Struct, frozen=True):

@@ -1,18 +1,17 @@
-"""Queries for merging after a split brain: possibly conflicting records, and open reviews.
+"""Queries for merging after a split brain: the records that could conflict.
 
 Journal records are returned with their original logical timestamp, so the merge rules treat local
 and merged entries alike. These queries are not used by ordinary requests.
 """
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
+from broker.server.ledger import columns
 from broker.server.ledger.backend import Parameters
 from broker.server.ledger.journal_queries import JournalQueries
-from broker.server.ledger.rows import ConflictReviewRow
-from broker.server.ledger.shared_settings import BACKUP_COPIES_KEY
 from broker.server.ledger.sql_common import decode_and_unwrap_record, decode_record_with_timestamp
 from broker.wire import facts
 from broker.wire.facts import AnyFact, RecordOrigin
@@ -43,16 +42,11 @@ _STEP_CERTIFICATE = """SELECT c.sequence, c.member_id FROM certificates c
 _WINDOW = "SELECT enrollment_sequence FROM mesh WHERE id = 1"
 _POLICY = "SELECT policy_sequence FROM mesh WHERE id = 1 AND policy_sequence > 0"
 _TOTP_SECRET = "SELECT totp_sequence FROM mesh WHERE id = 1 AND totp_sequence > 0"
+_BACKUP_COPIES = "SELECT sequence FROM backup_copies WHERE id = 1"
 _FEATURE = "SELECT sequence FROM shared_settings WHERE feature = ?"
 _ROLE = "SELECT role_sequence FROM members WHERE member_id = ?"
 _PROMOTIONS = "SELECT sequence FROM promotions ORDER BY stamp"
 _JOINS_BY_METHOD = "SELECT sequence FROM members WHERE method = ?"
-_REVIEW_EXISTS = "SELECT 1 FROM reviews WHERE review_id = ?"
-_OPEN_REVIEWS = """SELECT r.review_id, r.rule, r.subject, r.kept, r.lost, r.at, r.sequence,
-        j.payload
-    FROM reviews r INDEXED BY reviews_open JOIN journal j ON j.sequence = r.sequence
-    WHERE r.open = 1 AND r.sequence > ? AND j.term >= ?
-        AND (instr(r.review_id, ?) = 1 OR r.subject = ?) ORDER BY r.sequence LIMIT ?"""
 _HISTORY = """SELECT sequence FROM holder_changes WHERE holder_id = ?1
     UNION ALL SELECT sequence FROM guests WHERE guest_id = ?1
     UNION ALL SELECT sequence FROM members WHERE member_id = ?1"""
@@ -61,7 +55,6 @@ _TOKEN_CHANGES = """SELECT sequence FROM tokens UNION
     SELECT sequence FROM journal WHERE event IN ('token.revoked', 'merge.adopted') AND actor <> ?"""
 _MISMATCHES = """SELECT payload FROM journal
     WHERE event = 'audit.broken' AND sequence > ? AND actor <> ? LIMIT 1000"""
-_OPEN_COUNT = "SELECT count(*) FROM reviews INDEXED BY reviews_open WHERE open = 1"
 
 
 _SETTING_QUERIES: dict[type, str] = {
@@ -69,6 +62,7 @@ _SETTING_QUERIES: dict[type, str] = {
     facts.EnrollmentClosed: _WINDOW,
     facts.PolicyChanged: _POLICY,
     facts.TOTPRotated: _TOTP_SECRET,
+    facts.BackupCopiesSet: _BACKUP_COPIES,
 }
 """Queries for the row that last wrote each last-writer-wins mesh setting."""
 
@@ -109,21 +103,6 @@ class MergeQueries(JournalQueries):
         """Return whether any primary has applied a forwarded request with this ID."""
         statement = "SELECT 1 FROM forwarded_requests WHERE request_id = ?"
         return self._fetch_one(statement, (request_id.hex(),)) is not None
-
-    def has_review(self, review_id: str) -> bool:
-        """Return whether a split-brain conflict review with this ID exists, open or closed."""
-        return self._fetch_one(_REVIEW_EXISTS, (review_id,)) is not None
-
-    def reviews(
-        self, limit: int, *, term: int = 0, after: int = 0, match: str = ""
-    ) -> list[ConflictReviewRow]:
-        """Return open merge conflict reviews, oldest first.
-
-        Only those created after journal entry `after` and in `term` or later are included. `match`
-        selects those with this subject or ID prefix.
-        """
-        rows = self._fetch_all(_OPEN_REVIEWS, (after, term, match, match, limit))
-        return [_to_conflict_review_row(row) for row in rows]
 
     def list_mismatches_outside_gaps(self, after: int) -> list[facts.JournalHeadMismatchDetected]:
         """Return the reports of missing rows, after row `after`, that no gap record covers."""
@@ -167,15 +146,11 @@ class MergeQueries(JournalQueries):
         [(sequence, account_id)] = self._fetch_all(_ISSUANCE, (serial,))
         return self._read_history_record(sequence), account_id
 
-    def count_open_conflict_reviews(self) -> int:
-        """Return the number of split-brain conflicts that await operator review."""
-        return self._fetch_int(_OPEN_COUNT)
-
     def _read_history_record(self, sequence: int) -> HistoryRecord:
-        row = self._fetch_one(_ROW, (sequence,))
+        row = self._fetch_one_named(_ROW, (sequence,))
         assert row is not None, f"row {sequence} is projected but not in the journal"
-        local_stamp = LogicalTimestamp(*row[:5])
-        stamp, fact = decode_record_with_timestamp(local_stamp, row[5])
+        local_stamp = columns.to_row(LogicalTimestamp, row)
+        stamp, fact = decode_record_with_timestamp(local_stamp, row["payload"])
         return HistoryRecord(stamp, local_stamp, fact)
 
     def _read_record_at_sequence(self, sequence: int) -> StampedFact:
@@ -221,9 +196,8 @@ class MergeQueries(JournalQueries):
                 yield from self._iter_records_about_member(fact.member_id)
                 yield from self._iter_records_for_query(_ROLE, (fact.member_id,))
                 yield from self._iter_records_for_query(_PROMOTIONS)
-            case facts.SettingsShared() | facts.BackupCopiesSet():
-                key = fact.feature if isinstance(fact, facts.SettingsShared) else BACKUP_COPIES_KEY
-                yield from self._iter_records_for_query(_FEATURE, (key,))
+            case facts.SettingsShared():
+                yield from self._iter_records_for_query(_FEATURE, (fact.feature,))
                 yield from self._iter_records_for_query(_PROMOTIONS)
             case facts.LoginConfigured() | facts.LoginDisabled():
                 yield from self._iter_login_records()
@@ -279,10 +253,3 @@ class MergeQueries(JournalQueries):
         if (statement := _SETTING_QUERIES.get(type(fact))) is not None:
             yield from self._iter_records_for_query(statement)
             yield from self._iter_records_for_query(_PROMOTIONS)
-
-
-def _to_conflict_review_row(row: tuple[Any, ...]) -> ConflictReviewRow:
-    fact = decode_and_unwrap_record(row[7])
-    assert isinstance(fact, facts.MergeConflict)
-    values: list[Any] = [*row[:7], fact.kept_side, fact.lost_side]
-    return ConflictReviewRow(*values)

@@ -57,6 +57,12 @@ def decode_and_unwrap_record(payload: bytes) -> AnyFact:
     )
 
 
+def get_original_actor(actor: str, payload: bytes) -> str:
+    """Return who made a change. The actor of a merged row is the node that merged it."""
+    fact = decode_journal_record(payload)
+    return fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else actor
+
+
 def decode_record_with_timestamp(stamp: LogicalTimestamp, payload: bytes) -> StampedFact:
     """Decode a journal payload and return it with its logical timestamp.
 

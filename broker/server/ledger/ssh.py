@@ -4,7 +4,7 @@ A certificate is revoked if its key, its serial, its label, its member or its CA
 work that out with joins, so a revocation wins in whatever order a merge applies the records.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from broker.common.units import UnixSeconds
 from broker.server.ledger import sql_common
@@ -35,8 +35,9 @@ CERTIFICATES_WITH_REVOCATIONS = """ssh_certificates c
         AND ca.item = CASE WHEN c.usage = 'host' THEN a.host_hash ELSE a.user_hash END"""
 REVOKED_AT = "coalesce(k.at, s.at, m.revoked_at, l.at, ca.at)"
 REVOCATION_REASON = "coalesce(k.reason, s.reason, m.reason, l.reason, ca.reason, '')"
-_SELECT = f"""SELECT c.sequence, c.serial, c.usage, c.holder_id, c.label, c.key_hash, c.names,
-    c.not_before, c.not_after, c.pin, c.is_current, {REVOKED_AT}
+_SELECT = f"""SELECT c.sequence, c.serial, c.usage, c.holder_id, c.label, c.key_hash,
+    c.names AS principals, c.not_before, c.not_after, c.pin, c.is_current,
+    {REVOKED_AT} IS NOT NULL AS is_revoked
     FROM {CERTIFICATES_WITH_REVOCATIONS}"""  # noqa: S608 (constant SQL)
 _REVOKED = """SELECT item, not_after, sequence FROM ssh_revocations
         WHERE usage = ?1 AND (not_after = 0 OR not_after >= ?2)
@@ -182,7 +183,7 @@ class SSHQueries(Store):
     def list_ssh_authorities(self) -> dict[str, SSHAuthority]:
         """Return the published SSH CA keys by pin. There are none until SSH is first used."""
         rows = self._fetch_all("SELECT pin, host_ca, user_ca FROM ssh_authorities")
-        return {row[0]: SSHAuthority(*row) for row in rows}
+        return {pin: SSHAuthority(pin, host_ca, user_ca) for pin, host_ca, user_ca in rows}
 
     def list_ssh_revocations(self, usage: SSHUsage, now: int) -> SSHRevocations:
         """Return the revoked keys and the revoked serials that have not expired, oldest first."""
@@ -210,14 +211,13 @@ class SSHQueries(Store):
 
     def list_ssh_label_revocations(self) -> list[SSHLabelRevocationRow]:
         """Return every revocation of a label, oldest first."""
-        return [
-            SSHLabelRevocationRow(*row) for row in self._fetch_all(f"{_LABELS} ORDER BY sequence")
-        ]
+        return self._fetch_rows(SSHLabelRevocationRow, f"{_LABELS} ORDER BY sequence")
 
     def get_last_ssh_label_revocation(self, label: str) -> SSHLabelRevocationRow | None:
         """Return the revocation of this label that covers all others."""
-        row = self._fetch_one(f"{_LABELS} WHERE label = ? ORDER BY 2 DESC LIMIT 1", (label,))
-        return None if row is None else SSHLabelRevocationRow(*row)
+        return self._fetch_row(
+            SSHLabelRevocationRow, f"{_LABELS} WHERE label = ? ORDER BY 2 DESC LIMIT 1", (label,)
+        )
 
     def has_ssh_label_revocation(self, label: str, last_serial: str) -> bool:
         statement = f"{_LABELS} WHERE label = ? AND last_serial = ?"
@@ -249,7 +249,7 @@ class SSHQueries(Store):
     def list_current_ssh_certificates(self, after: int, limit: int) -> list[SSHCertificateRow]:
         """Return each holder's newest certificate, in journal order."""
         statement = f"{_SELECT} WHERE c.is_current = 1 AND c.sequence > ? ORDER BY 1 LIMIT ?"
-        return [_make_row(row) for row in self._fetch_all(statement, (after, limit))]
+        return self._fetch_rows(SSHCertificateRow, statement, (after, limit))
 
     def list_valid_ssh_certificates(self, pin: str, now: int) -> list[SSHCertificateRow]:
         """Return the unexpired, unrevoked certificates that the CA `pin` signed."""
@@ -263,13 +263,6 @@ class SSHQueries(Store):
         return fact.certificate if isinstance(fact, facts_ssh.SSHHostCertified) else ""
 
     def _list_ssh_certificates(self, condition: str, *values: str | int) -> list[SSHCertificateRow]:
-        rows = self._fetch_all(f"{_SELECT} WHERE {condition} ORDER BY 1", values)
-        return [_make_row(row) for row in rows]
-
-
-def _make_row(row: tuple[Any, ...]) -> SSHCertificateRow:
-    *start, names, not_before, not_after, pin, is_current, revoked_at = row
-    period, flags = (not_before, not_after), (bool(is_current), revoked_at is not None)
-    return SSHCertificateRow._make(
-        (*start, sql_common.decode_string_list_column(names), *period, pin, *flags)
-    )
+        return self._fetch_rows(
+            SSHCertificateRow, f"{_SELECT} WHERE {condition} ORDER BY 1", values
+        )

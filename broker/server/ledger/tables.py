@@ -34,6 +34,10 @@ PROJECTION_TABLES = (
     "adopted",
     "forwarded_requests",
     "reviews",
+    "gaps",
+    "thefts",
+    "kits",
+    "root_keys",
     "rollovers",
     "outside_roots",
     "tokens",
@@ -55,13 +59,17 @@ PROJECTION_TABLES = (
     "guest_revocations",
     "guest_names",
     "guest_name_changes",
+    "lifetime_choices",
     "guest_certificates",
     "guest_probe_lists",
     "guest_probes",
     "acme_accounts",
     "acme_orders",
     "acme_proofs",
+    "owners",
+    "access_endings",
     "shared_settings",
+    "backup_copies",
     "reporters_mode",
     "lent_targets",
 )
@@ -86,7 +94,8 @@ PROJECTIONS: tuple[str, ...] = (
         totp_ciphertext BLOB NOT NULL DEFAULT x'',
         totp_stamp TEXT NOT NULL DEFAULT '',
         codes_reset_stamp TEXT NOT NULL DEFAULT '',
-        recovery_key TEXT NOT NULL DEFAULT ''
+        recovery_key TEXT NOT NULL DEFAULT '',
+        is_root_key_declined INTEGER NOT NULL DEFAULT 0
     ) STRICT""",
     # Maintained incrementally, because counting a million rows takes milliseconds.
     """CREATE TABLE totals (
@@ -309,6 +318,39 @@ PROJECTIONS: tuple[str, ...] = (
         open INTEGER NOT NULL DEFAULT 1
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX reviews_open ON reviews (sequence) WHERE open = 1",
+    # `head_hash` is empty unless a host has seen a missing row.
+    """CREATE TABLE gaps (
+        review_id TEXT PRIMARY KEY REFERENCES reviews (review_id),
+        former_id TEXT NOT NULL,
+        former_host TEXT NOT NULL,
+        start_at INTEGER NOT NULL,
+        new_host TEXT NOT NULL,
+        end_at INTEGER NOT NULL,
+        cause TEXT NOT NULL,
+        head_term INTEGER NOT NULL,
+        head_sequence INTEGER NOT NULL,
+        head_hash TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    # `step` is empty for the theft itself.
+    """CREATE TABLE thefts (
+        review_id TEXT PRIMARY KEY REFERENCES reviews (review_id),
+        member_id TEXT NOT NULL,
+        step TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE kits (
+        sequence INTEGER PRIMARY KEY,
+        recovery_key TEXT NOT NULL,
+        stamp TEXT NOT NULL,
+        is_replacement INTEGER NOT NULL,
+        UNIQUE (recovery_key, is_replacement)
+    ) STRICT""",
+    # Each row is the key of the root `pin`, encrypted for one kit.
+    """CREATE TABLE root_keys (
+        sequence INTEGER PRIMARY KEY,
+        pin TEXT NOT NULL,
+        ciphertext BLOB NOT NULL,
+        is_merged INTEGER NOT NULL
+    ) STRICT""",
     """CREATE TABLE rollovers (
         pin TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,
@@ -465,6 +507,7 @@ PROJECTIONS: tuple[str, ...] = (
         lifted INTEGER NOT NULL,
         PRIMARY KEY (label, last_serial)
     ) STRICT, WITHOUT ROWID""",
+    # `owner` is the member ID of a service's host.
     """CREATE TABLE guests (
         guest_id TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,
@@ -472,6 +515,7 @@ PROJECTIONS: tuple[str, ...] = (
         names TEXT NOT NULL,
         use TEXT NOT NULL CHECK (use IN ('server', 'client')),
         lifetime_s INTEGER NOT NULL,
+        follows_policy INTEGER NOT NULL DEFAULT 0,
         owner TEXT NOT NULL,
         below TEXT NOT NULL,
         created_at INTEGER NOT NULL,
@@ -503,6 +547,15 @@ PROJECTIONS: tuple[str, ...] = (
         at INTEGER NOT NULL,
         removed INTEGER NOT NULL,
         PRIMARY KEY (guest_id, name, at, removed)
+    ) STRICT, WITHOUT ROWID""",
+    # The last choice that an operator made for each lifetime. A merge can bring back an earlier
+    # `guests.lifetime_s`, and `guests.follows_policy` then returns to the choice for that one.
+    """CREATE TABLE lifetime_choices (
+        guest_id TEXT NOT NULL,
+        lifetime_s INTEGER NOT NULL,
+        follows_policy INTEGER NOT NULL,
+        stamp TEXT NOT NULL,
+        PRIMARY KEY (guest_id, lifetime_s)
     ) STRICT, WITHOUT ROWID""",
     # `is_current`: no later certificate of the guest covers all its names. `account_id` is the
     # ACME account that ordered it, if any.
@@ -585,11 +638,31 @@ PROJECTIONS: tuple[str, ...] = (
         at INTEGER NOT NULL,
         PRIMARY KEY (order_id, name)
     ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE owners (
+        credential_id TEXT PRIMARY KEY,
+        what TEXT NOT NULL,
+        name TEXT NOT NULL,
+        person TEXT NOT NULL,
+        is_unconfirmed INTEGER NOT NULL,
+        sequence INTEGER NOT NULL,
+        stamp TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE access_endings (
+        sequence INTEGER PRIMARY KEY,
+        stamp TEXT NOT NULL
+    ) STRICT""",
     """CREATE TABLE shared_settings (
         feature TEXT PRIMARY KEY,
         sequence INTEGER NOT NULL,
         stamp TEXT NOT NULL
     ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE backup_copies (
+        id INTEGER PRIMARY KEY CHECK (id = 1),
+        mode TEXT NOT NULL,
+        member_ids TEXT NOT NULL,
+        sequence INTEGER NOT NULL,
+        stamp TEXT NOT NULL
+    ) STRICT""",
     """CREATE TABLE reporters_mode (
         id INTEGER PRIMARY KEY CHECK (id = 1),
         mode TEXT NOT NULL,

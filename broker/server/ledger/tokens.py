@@ -4,15 +4,11 @@ A token from the other side of a split brain is merged unchanged. A revocation a
 it precedes the token's creation in the journal.
 """
 
-from typing import Any
-
-from broker.server.ledger import sql_common
+from broker.server.ledger import columns, sql_common
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.rows import TokenRow
 from broker.server.ledger.transactions import Store
 from broker.wire import facts
-from broker.wire.codec import decode_journal_record
-from broker.wire.facts import RecordMergedFromFormerPrimary
 
 _INSERT_TOKEN = """INSERT INTO tokens (sequence, token_id, name, scopes, expires_at, created_at)
            VALUES (?, ?, ?, ?, ?, ?)"""
@@ -47,18 +43,19 @@ def apply_token_revoked(
 
 _SELECT_TOKEN = """SELECT t.token_id, t.name, t.scopes, t.expires_at, t.created_at, j.actor,
     j.payload,
-        r.token_id IS NOT NULL FROM tokens t JOIN journal j ON j.sequence = t.sequence
+        r.token_id IS NOT NULL AS revoked
+    FROM tokens t JOIN journal j ON j.sequence = t.sequence
     LEFT JOIN token_revocations r ON r.token_id = t.token_id"""
 
 
 class TokenQueries(Store):
     def token(self, token_id: str) -> TokenRow | None:
-        row = self._fetch_one(f"{_SELECT_TOKEN} WHERE t.token_id = ?", (token_id,))
+        row = self._fetch_one_named(f"{_SELECT_TOKEN} WHERE t.token_id = ?", (token_id,))
         return None if row is None else _to_token_row(row)
 
     def tokens(self, limit: int) -> list[TokenRow]:
         """Return the newest tokens, including expired and revoked ones, newest first."""
-        rows = self._fetch_all(f"{_SELECT_TOKEN} ORDER BY t.sequence DESC LIMIT ?", (limit,))
+        rows = self._fetch_all_named(f"{_SELECT_TOKEN} ORDER BY t.sequence DESC LIMIT ?", (limit,))
         return [_to_token_row(row) for row in rows]
 
     def list_active_api_tokens(self, now: int) -> list[TokenRow]:
@@ -67,13 +64,9 @@ class TokenQueries(Store):
             f"{_SELECT_TOKEN} WHERE r.token_id IS NULL AND t.expires_at > ? ORDER BY t.sequence "
             "DESC"
         )
-        return [_to_token_row(row) for row in self._fetch_all(statement, (now,))]
+        return [_to_token_row(row) for row in self._fetch_all_named(statement, (now,))]
 
 
-def _to_token_row(row: tuple[Any, ...]) -> TokenRow:
-    token_id, name, scopes, expires_at, created_at, actor, payload, revoked = row
-    fact = decode_journal_record(payload)
-    # An adopted row's actor is the merging node; the original actor is in its origin.
-    creator = fact.origin.actor if isinstance(fact, RecordMergedFromFormerPrimary) else actor
-    scopes = sql_common.decode_string_list_column(scopes)
-    return TokenRow(token_id, name, scopes, expires_at, created_at, creator, bool(revoked))
+def _to_token_row(row: columns.Columns) -> TokenRow:
+    creator = sql_common.get_original_actor(row["actor"], row["payload"])
+    return columns.to_row(TokenRow, row, created_by=creator)

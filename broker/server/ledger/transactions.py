@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from broker.common.errors import MeshError, StorageError
-from broker.server.ledger import journal
+from broker.server.ledger import columns, journal
 from broker.server.ledger.backend import Backend, Connection, Parameters, ServeReads
 from broker.server.ledger.incarnation import read_term
 from broker.server.ledger.rows import JournalHead
@@ -149,6 +149,33 @@ class Store:
         except (connection.DatabaseError, UnicodeDecodeError) as error:
             raise self._handle_read_error(error) from error
         return row
+
+    def _fetch_all_named(
+        self, statement: str, parameters: Parameters = ()
+    ) -> list[columns.Columns]:
+        connection = self._get_connection_for_reads()
+        try:
+            return columns.fetch_all(connection.execute(statement, parameters))
+        except (connection.DatabaseError, UnicodeDecodeError) as error:
+            raise self._handle_read_error(error) from error
+
+    def _fetch_one_named(
+        self, statement: str, parameters: Parameters = ()
+    ) -> columns.Columns | None:
+        """Return the result of a query that has at most one."""
+        rows = self._fetch_all_named(statement, parameters)
+        return rows[0] if rows else None
+
+    def _fetch_rows(
+        self, kind: type[columns.Row], statement: str, parameters: Parameters = ()
+    ) -> list[columns.Row]:
+        return [columns.to_row(kind, row) for row in self._fetch_all_named(statement, parameters)]
+
+    def _fetch_row(
+        self, kind: type[columns.Row], statement: str, parameters: Parameters = ()
+    ) -> columns.Row | None:
+        row = self._fetch_one_named(statement, parameters)
+        return None if row is None else columns.to_row(kind, row)
 
     def _fetch_int(self, statement: str, parameters: Parameters = ()) -> int:
         row = self._fetch_one(statement, parameters)

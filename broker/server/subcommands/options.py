@@ -13,7 +13,7 @@ def run_mesh_options_command(settings: Settings, paths: Paths) -> int:
     """Print the `MeshOptions`."""
 
     def run() -> MeshOptions:
-        with read_local_ledger(settings, paths) as rows:
+        with read_local_ledger(settings, paths, any_version=True) as rows:
             options = read_mesh_options(rows)
         if options is None:
             raise NoMeshError("this host has not copied the journal yet", hint="certmesh status")

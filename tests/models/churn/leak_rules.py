@@ -52,6 +52,7 @@ HISTORY_TABLES = frozenset(
         *("login_config", "people", "login_certificates", "login_blocks"),
         *("ssh_authorities", "ssh_certificates", "ssh_revocations"),
         *("ssh_label_revocations", "ssh_host_keys", "shared_settings"),
+        *("gaps", "thefts", "kits", "root_keys", "owners", "access_endings", "lifetime_choices"),
     }
 )
 """Tables that hold the journal or are derived from it, and grow by design."""

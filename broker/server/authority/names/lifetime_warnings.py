@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 from broker.common.duration import format_duration_floor
-from broker.server.engine.peers.service_lifetimes import follows_policy
 from broker.server.ledger.ledger import Ledger
 from broker.wire.problems import Problem, ProblemCode
 
@@ -13,7 +12,7 @@ SCANNED_MAX = 1000
 def iter_warnings(ledger: Ledger, old_s: int, new_s: int) -> Iterator[Problem]:
     """Yield a warning if any service stays at the policy's old lifetime."""
     services = ledger.list_services_with_lifetime(old_s, SCANNED_MAX) if old_s != new_s else []
-    if fixed := next((one for one in services if not follows_policy(ledger, one)), None):
+    if fixed := next((one for one in services if not one.follows_policy), None):
         yield Problem(
             ProblemCode.POLICY_SERVICE_LIFETIMES,
             "services that were granted with --lifetime or by an older release keep their "

@@ -7,6 +7,7 @@ from broker.server.cluster.failover import recovery_reviews
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps, presence
 from broker.server.engine.peers.former_primaries import PrimaryChange
+from broker.server.ledger.gaps import GapRow, Head
 from broker.server.ledger.ledger import Ledger
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import MergeConflictReviewed
@@ -25,9 +26,9 @@ def update(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
         _open_for_earlier_releases(audit, batch, now_ms)
         _open_for_later_heads(audit, batch)
         _finish_checking_restore(audit, batch)
-        for gap in gaps.list_open(audit.ledger):
+        for gap in audit.ledger.list_open_gaps():
             if _is_filled(audit, gap):
-                batch.append(MergeConflictReviewed(gap.review.review_id), GAP_ACTOR)
+                batch.append(MergeConflictReviewed(gap.review_id), GAP_ACTOR)
     except LedgerDamagedError as error:
         audit.damage = error.detail
 
@@ -47,15 +48,15 @@ def _finish_checking_restore(audit: AuditState, batch: Batch) -> None:
         gaps.mark_restore_checked(batch)
 
 
-def _list_missing_heads(audit: AuditState) -> list[tuple[gaps.Head, str]]:
+def _list_missing_heads(audit: AuditState) -> list[tuple[Head, str]]:
     """Return the missing entries that hosts have seen or hold a copy of, newest first."""
     seen = [
-        (gaps.Head(one.head.term, one.head.sequence, one.head.hash), one.host)
+        (Head(one.head.term, one.head.sequence, one.head.hash), one.host)
         for one in audit.witnesses.list_mismatches()
     ]
     seen = [(head, host) for head, host in seen if recovery_reviews.is_missing(audit.ledger, head)]
     copies = [
-        (gaps.Head(copy.term, copy.sequence, copy.head_hash), host)
+        (Head(copy.term, copy.sequence, copy.head_hash), host)
         for host, copy in recovery_reviews.list_newer_copies(audit.node)
         if not _may_add_only_backup_row(audit.ledger, copy)
     ]
@@ -81,24 +82,22 @@ def _open_for_later_heads(audit: AuditState, batch: Batch) -> None:
             gaps.open_once(audit.ledger, batch, succession, evidence, head)
 
 
-def _is_filled(audit: AuditState, gap: gaps.Gap) -> bool:
+def _is_filled(audit: AuditState, gap: GapRow) -> bool:
     ledger = audit.ledger
     if gaps.find_awaited_host(ledger, gap) in former_primaries.list_absent(audit.node):
         return False  # it may have more rows than any host has seen
     if gap.head is not None:
         is_back = not recovery_reviews.is_missing(ledger, gap.head)
     else:
-        is_takeover = gap.end.value not in RECOVERY_CAUSES and not gap.review.kept
-        is_back = is_takeover and former_primaries.has_returned(
-            ledger, gap.start.member_id, ledger.term
-        )
+        is_takeover = gap.cause not in RECOVERY_CAUSES and not gap.recovered
+        is_back = is_takeover and former_primaries.has_returned(ledger, gap.former_id, ledger.term)
     if not is_back:
         return False
     lacking = (
         former_primaries.find_succession(ledger, head.term)
         for head, _ in _list_missing_heads(audit)
     )
-    return not any(one and one.stamp.at == gap.end.at for one in lacking)
+    return not any(one and one.stamp.at == gap.end_at for one in lacking)
 
 
 def _open_for_earlier_releases(audit: AuditState, batch: Batch, now_ms: Millis) -> None:

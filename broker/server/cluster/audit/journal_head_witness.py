@@ -18,6 +18,7 @@ from broker.server.cluster.failover import recovery_reviews
 from broker.server.cluster.failover.gossip import verify_journal_head
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
+from broker.server.ledger.gaps import Head
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.election.inputs import JournalTermAndSequence
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
@@ -147,7 +148,7 @@ def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -
 
 def _open_gap(audit: AuditState, batch: Batch, mismatch: JournalHeadMismatch) -> bool:
     """Leave a missing entry of an earlier term to its gap record, and return whether it is one."""
-    head = gaps.Head(mismatch.head.term, mismatch.head.sequence, mismatch.head.hash)
+    head = Head(mismatch.head.term, mismatch.head.sequence, mismatch.head.hash)
     succession = former_primaries.find_succession(audit.ledger, head.term)
     if succession is None or _journal_contains_head(audit, mismatch.head):
         return False

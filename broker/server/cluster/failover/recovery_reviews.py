@@ -18,15 +18,15 @@ from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import former_primaries, gaps, held_copies
+from broker.server.ledger.gaps import Gap, Head, attach
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow
+from broker.server.ledger.reviews import ReviewRow
 from broker.server.rules.election.verdict import UNWITNESSED
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
 from broker.wire.facts_failover import (
     GAP_ACTOR,
     GAP_RULE,
-    GAP_RULES,
     RECOVERY_CAUSES,
     ROLLBACK_RULE,
 )
@@ -46,17 +46,17 @@ def is_witnessed(fact: FailoverPromoted) -> bool:
     return UNWITNESSED not in fact.evidence
 
 
-def is_missing(ledger: Ledger, head: gaps.Head) -> bool:
+def is_missing(ledger: Ledger, head: Head) -> bool:
     return not ledger.has_journal_entry_including_merged(head.sequence, head.hash)
 
 
-def describe_head(host: str, head: gaps.Head) -> str:
+def describe_head(host: str, head: Head) -> str:
     return f"{host} has seen row {head.sequence} of term {head.term}, which the CA lacks"
 
 
 def find_missing_head(
     failover: FailoverState, reported: Iterable[JournalHeadPosition] = ()
-) -> gaps.Head | None:
+) -> Head | None:
     """Return the newest signed head that this node knows of and that its journal lacks."""
     seen = list(reported)
     if (bundle := failover.node.mesh_view.bundle) is not None:
@@ -68,7 +68,7 @@ def find_missing_head(
     # What is missing from the terms before the last one belongs to an earlier gap.
     terms = (one.term for one in ledger.list_promotion_timestamps() if one.term < ledger.term)
     last_term = max(terms, default=0)
-    heads = (gaps.Head(one.term, one.sequence, one.hash) for one in seen if one.term >= last_term)
+    heads = (Head(one.term, one.sequence, one.hash) for one in seen if one.term >= last_term)
     try:
         return max((head for head in heads if is_missing(ledger, head)), default=None)
     except LedgerDamagedError:
@@ -82,7 +82,7 @@ def list_newer_copies(node: NodeState) -> list[tuple[str, HeldCopy]]:
         for host, copies in sorted(held_copies.list_held(node).items())
         for copy in copies
         if copy.head_hash
-        and is_missing(node.ledger, gaps.Head(copy.term, copy.sequence, copy.head_hash))
+        and is_missing(node.ledger, Head(copy.term, copy.sequence, copy.head_hash))
     ]
 
 
@@ -116,7 +116,7 @@ def open_for_revocations(
     recovered: Sequence[str],
     lost: str,
     *,
-    head: gaps.Head | None = None,
+    head: Head | None = None,
 ) -> None:
     """Report the revocations that were applied again, as the gap of the last unplanned promotion.
 
@@ -130,18 +130,17 @@ def open_for_revocations(
     kept, lost = truncate(kept, TEXT_LENGTH_MAX), truncate(lost, TEXT_LENGTH_MAX)
     record = MergeConflict(review_id, rule, node.host, kept, lost)
     if unplanned := [one for one in former_primaries.list_successions(ledger) if one.is_unplanned]:
-        gap = gaps.build_record(ledger, unplanned[-1], lost, head)
-        record = replace(record, kept_side=gap.kept_side, lost_side=gap.lost_side)
-        if not ledger.has_review(gap.review_id):
-            record = replace(record, review_id=gap.review_id)
-        for earlier in ledger.reviews(1, match=gap.review_id):
-            if earlier.rule == GAP_RULE:
-                batch.append(MergeConflictReviewed(earlier.review_id), GAP_ACTOR)
-                record = replace(record, lost_side=earlier.lost_side)
+        gap, gap_id = gaps.measure(ledger, unplanned[-1], head), gaps.make_id(unplanned[-1])
+        if not ledger.has_review(gap_id):
+            record = replace(record, review_id=gap_id)
+        if (earlier := ledger.find_open_gap(gap_id)) and earlier.rule == GAP_RULE:
+            batch.append(MergeConflictReviewed(gap_id), GAP_ACTOR)
+            gap = earlier
+        record = attach(record, gap)
     batch.append(record, ACTOR)
 
 
-def describe(ledger: Ledger, row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
+def describe(ledger: Ledger, row: ReviewRow) -> tuple[str, tuple[str, ...]]:
     """Return the summary and advice that `certmesh review` shows for lost journal entries."""
     if row.rule == ROLLBACK_RULE:
         parts = [
@@ -151,13 +150,13 @@ def describe(ledger: Ledger, row: ConflictReviewRow) -> tuple[str, tuple[str, ..
         parts = [row.lost]
     else:
         parts = [f"other hosts knew of revocations that {row.subject} had lost ({row.lost})"]
-    checks = ", ".join(f"certmesh {command}" for command in _iter_checks(ledger, row))
+    gap = ledger.find_open_gap(row.review_id)
+    checks = ", ".join(f"certmesh {command}" for command in _iter_checks(ledger, gap))
     actions = [f"repeat any lost change; check: {checks}", _REVOKE_UNLISTED]
-    if row.kept_side and row.lost_side:
-        gap = gaps.Gap(row, row.kept_side, row.lost_side)
-        start = f"between {format_rfc3339(gap.start.at)} and" if gap.start.at else "before"
+    if gap is not None:
+        start = f"between {format_rfc3339(gap.start_at)} and" if gap.start_at else "before"
         parts.append(
-            f"changes made on {gap.start.by} {start} {format_rfc3339(gap.end.at)} may be missing"
+            f"changes made on {gap.former_host} {start} {format_rfc3339(gap.end_at)} may be missing"
         )
         if host := gaps.find_awaited_host(ledger, gap):
             wait = f"start {host}, which returns them; only if it is gone for good, continue with"
@@ -167,7 +166,7 @@ def describe(ledger: Ledger, row: ConflictReviewRow) -> tuple[str, tuple[str, ..
     return truncate("; ".join(parts), SUMMARY_LENGTH_MAX), tuple(actions)
 
 
-def _iter_checks(ledger: Ledger, row: ConflictReviewRow) -> Iterator[str]:
+def _iter_checks(ledger: Ledger, gap: Gap | None) -> Iterator[str]:
     """Yield the commands that show what may have changed, for the features in use."""
     yield from ("cert list --services", "device list", "host list", "token list")
     yield from ("ca policy show", "enrollment show")
@@ -177,7 +176,7 @@ def _iter_checks(ledger: Ledger, row: ConflictReviewRow) -> Iterator[str]:
         yield "login show"
     if len(ledger.list_ca_key_holders()) > 1:
         yield "standby list"
-    if row.kept_side is None or row.kept_side.value in RECOVERY_CAUSES:
+    if gap is None or gap.cause in RECOVERY_CAUSES:
         yield "ca slot list"  # a failover does not bring back old passphrases
 
 
@@ -188,14 +187,14 @@ def _describe_starting_over(promotion: FailoverPromoted) -> str:
     return f"{steps}; start it, and confirm with certmesh standby promote --force"
 
 
-def iter_copy_advice(node: NodeState, row: ConflictReviewRow) -> Iterator[str]:
+def iter_copy_advice(node: NodeState, row: ReviewRow) -> Iterator[str]:
     """Name the copies that were made during a gap."""
-    if row.rule not in GAP_RULES or not (row.lost_side and row.kept_side):
+    if (gap := node.ledger.find_open_gap(row.review_id)) is None:
         return
     terms = {1, *(stamp.term for stamp in node.ledger.list_promotion_timestamps())}
     for host, copy in list_newer_copies(node)[:ITEMS_LISTED_MAX]:
         succession = former_primaries.find_succession(node.ledger, copy.term)
-        if succession is None or succession.stamp.at != row.kept_side.at:
+        if succession is None or succession.stamp.at != gap.end_at:
             continue
         made, path = format_rfc3339(copy.created_at), truncate(copy.path, TEXT_LENGTH_MAX)
         if copy.term in terms:

@@ -35,7 +35,6 @@ from broker.wire.backup import (
     SubmitBundleFetchedAfterRestore,
 )
 from broker.wire.events import RosterSyncRequested
-from broker.wire.facts_failover import THEFT_RULE
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import TrustBundleContents
 
@@ -46,7 +45,6 @@ POLLED_MAX, POLLED_AT_START_MAX, CANDIDATES_MAX = 4, 16, 200
 START_WAIT_GRACE_DIVISOR = 3
 """The wait for the first answers must end well before a standby takes over."""
 SOURCE_OFFER_QUOTA, OFFER_QUOTA = RateQuota(4, 2_000), RateQuota(32, 100)
-REVIEWS_SCANNED_MAX = 10_000
 
 
 def hold_until_first_answers(failover: FailoverState) -> None:
@@ -227,5 +225,5 @@ def _could_be_forged(node: NodeState) -> bool:
 
     Anyone can offer a bundle. The members' bundles still count, because TLS proves their source.
     """
-    reviews = node.ledger.reviews(REVIEWS_SCANNED_MAX)
-    return node.rollover() is not None or any(row.rule == THEFT_RULE for row in reviews)
+    thefts = node.ledger.list_open_thefts()
+    return node.rollover() is not None or any(not row.step for row in thefts)

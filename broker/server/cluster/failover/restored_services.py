@@ -12,7 +12,7 @@ from broker.server.cluster.failover.restored_identity import ACTOR
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
-from broker.server.ledger.rows import ConflictReviewRow
+from broker.server.ledger.reviews import ReviewRow
 from broker.wire.facts import MergeConflict, MergeConflictReviewed
 from broker.wire.facts_failover import RESTORED_SERVICE_RULE
 from broker.wire.problems import Action, Problem, ProblemCode, build_problem
@@ -57,7 +57,7 @@ def close_finished_reviews(failover: FailoverState, batch: Batch, now_ms: Millis
             batch.append(MergeConflictReviewed(row.review_id), ACTOR)
 
 
-def describe(row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
+def describe(row: ReviewRow) -> tuple[str, tuple[str, ...]]:
     """Return the summary and advice that `certmesh review` shows."""
     service, _, host = row.subject.rpartition("@")
     summary = (

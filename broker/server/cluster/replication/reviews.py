@@ -1,4 +1,4 @@
-"""Handlers that list and close operator reviews of split-brain merge conflicts."""
+"""Handlers that list and close reviews of merge conflicts, gaps, thefts and restores."""
 
 from collections.abc import Iterator
 
@@ -18,7 +18,7 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import gaps
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow
+from broker.server.ledger.reviews import ReviewRow
 from broker.wire import failover
 from broker.wire.base import Ack
 from broker.wire.facts import ConflictSide, MergeConflictReviewed
@@ -28,7 +28,6 @@ from broker.wire.facts_failover import (
     RECOVERED_RULE,
     RESTORED_SERVICE_RULE,
     ROLLBACK_RULE,
-    THEFT_RULE,
     THEFT_RULES,
 )
 from broker.wire.ids import Service
@@ -52,22 +51,20 @@ def list_merge_conflict_reviews(
         line = describe_merge_conflict_review(replication.ledger, row)
         copies = recovery_reviews.iter_copy_advice(replication.node, row)
         lines.append(replace(line, todo=(*copies, *line.todo)))
-    return failover.MergeConflictListView(
-        tuple(lines), replication.ledger.count_open_conflict_reviews()
-    )
+    return failover.MergeConflictListView(tuple(lines), replication.ledger.count_open_reviews())
 
 
 def describe_merge_conflict_review(
-    ledger: Ledger, row: ConflictReviewRow
+    ledger: Ledger, row: ReviewRow
 ) -> failover.MergeConflictListEntry:
-    """Describe a split-brain conflict for review, with current host names and addresses."""
+    """Describe a review, with current host names and addresses."""
     kept = _build_conflict_side_view(ledger, row.kept_side or parse_legacy_conflict_side(row.kept))
     lost = _build_conflict_side_view(ledger, row.lost_side or parse_legacy_conflict_side(row.lost))
     if row.rule in GAP_RULES:
         summary, actions = recovery_reviews.describe(ledger, row)
         actions = (*theft_reviews.iter_lost_report_advice(ledger), *actions)
-    elif row.rule in THEFT_RULES:
-        summary, actions = theft_reviews.describe(row)
+    elif theft := ledger.find_open_theft(row.review_id):
+        summary, actions = theft_reviews.describe(theft)
     elif row.rule == RESTORED_SERVICE_RULE:
         summary, actions = restored_services.describe(row)
     elif text := service_reviews.describe(ledger, row, kept, lost):
@@ -82,7 +79,7 @@ def describe_merge_conflict_review(
 
 def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
     """Yield the status warnings for the open reviews."""
-    conflicts = ledger.count_open_conflict_reviews()
+    conflicts = ledger.count_open_reviews()
     rows = ledger.reviews(REVIEWS_MAX) if conflicts else []
     rules = [row.rule for row in rows]
     if services := [row.subject for row in rows if row.rule == RESTORED_SERVICE_RULE]:
@@ -128,7 +125,7 @@ def iter_review_warnings(ledger: Ledger) -> Iterator[Problem]:
 def _is_only_waiting(ledger: Ledger) -> bool:
     """Return whether the only doubt is a former primary's absence, which is a problem already."""
     return all(
-        gap.head is None and gaps.find_awaited_host(ledger, gap) for gap in gaps.list_open(ledger)
+        gap.head is None and gaps.find_awaited_host(ledger, gap) for gap in ledger.list_open_gaps()
     )
 
 
@@ -168,9 +165,9 @@ def close_merge_conflict_review(
     if len(matches) != 1:
         raise NotFoundError("no such review", hint="certmesh review list")
     (review,) = matches
-    if review.rule == THEFT_RULE:
-        member_id = theft_reviews.get_member_id(review)
-        theft_reviews.close(replication.ledger, batch, member_id, request.operator)
+    theft = replication.ledger.find_open_theft(review.review_id)
+    if theft is not None and not theft.step:
+        theft_reviews.close(replication.ledger, batch, theft.member_id, request.operator)
     else:
         batch.append(MergeConflictReviewed(review.review_id), request.operator)
     return Ack()

@@ -5,14 +5,14 @@ import shlex
 from broker.server.authority.names import guest_text
 from broker.server.cluster.replication.logic.conflict_messages import ConflictText
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow
+from broker.server.ledger.reviews import ReviewRow
 from broker.wire.failover import MergeConflictSideView
 
 NAMESAKES_MAX = 64
 
 
 def describe(
-    ledger: Ledger, row: ConflictReviewRow, kept: MergeConflictSideView, lost: MergeConflictSideView
+    ledger: Ledger, row: ReviewRow, kept: MergeConflictSideView, lost: MergeConflictSideView
 ) -> ConflictText | None:
     """Return the summary and advice, or None if the conflict is not about a service."""
     if row.rule == "guest":

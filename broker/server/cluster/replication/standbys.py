@@ -219,7 +219,7 @@ def list_standbys(
         powers=election.restriction(node.get_election_inputs(), caller.now_ms),
         withheld=election.withheld,
         silent_ms=election.silent_ms(caller.now_ms),
-        reviews=replication.ledger.count_open_conflict_reviews(),
+        reviews=replication.ledger.count_open_reviews(),
         drills=load_latest_drill_results(replication),
         root_key=root_key.find_host(replication.authority),
         root_key_sharing=root_key.get_sharing(replication.authority),

@@ -16,13 +16,11 @@ from broker.server.cluster.replication import key_custody
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow, MemberRow
-from broker.wire.facts import ConflictSide, MergeConflict, MergeConflictReviewed
-from broker.wire.facts_failover import THEFT_RULE, THEFT_RULES, THEFT_STEP_RULE
+from broker.server.ledger.rows import MemberRow
+from broker.server.ledger.thefts import TheftRow, build_record
+from broker.wire.facts import MergeConflictReviewed
 from broker.wire.facts_revocation import is_theft
 from broker.wire.ids import CAKeyCustody
-
-REVIEWS_SCANNED_MAX = 10_000
 
 
 class Step(StrEnum):
@@ -57,7 +55,7 @@ _INSTRUCTIONS = {
 
 
 def get_custody(ledger: Ledger, member: MemberRow) -> CAKeyCustody:
-    if any(row.rule == THEFT_RULE for row in _list_open_of(ledger, member.member_id)):
+    if any(not row.step for row in _list_open_of(ledger, member.member_id)):
         return "stolen"
     return "held" if key_custody.has_trusted_key(ledger, member) else "none"
 
@@ -68,16 +66,15 @@ def open_if_stolen(node: NodeState, batch: Batch, member_id: str, reason: str, a
     if member is None or not is_theft(reason) or get_custody(ledger, member) != "held":
         return False
 
-    def open_review(rule: str, step: str, advice: str) -> None:
-        subject = f"{member.host}/{step}" if step else member.host
-        summary = f"{member.host} was stolen with the CA key"
-        side = ConflictSide(node.host, batch.now, member_id, step)
+    def open_review(step: str, advice: str) -> None:
         review_id = _make_id(ledger, member_id, step)
-        batch.append(MergeConflict(review_id, rule, subject, summary, advice, side), actor)
+        summary = f"{member.host} was stolen with the CA key"
+        row = TheftRow(review_id, member_id, step, summary, advice, batch.now)
+        batch.append(build_record(row, member, node.host), actor)
 
-    open_review(THEFT_RULE, "", "replace the CA; to see the next step: certmesh status")
+    open_review("", "replace the CA; to see the next step: certmesh status")
     for step in _list_applicable_steps(node, member):
-        open_review(THEFT_STEP_RULE, step, _INSTRUCTIONS[step].format(host=member.host))
+        open_review(step, _INSTRUCTIONS[step].format(host=member.host))
     return True
 
 
@@ -105,21 +102,8 @@ def _list_applicable_steps(node: NodeState, member: MemberRow) -> list[Step]:
     return [step for step in Step if applies[step]]
 
 
-def list_open(ledger: Ledger) -> list[ConflictReviewRow]:
-    """Return the open reviews of thefts and of their steps, oldest first."""
-    return [row for row in ledger.reviews(REVIEWS_SCANNED_MAX) if row.rule in THEFT_RULES]
-
-
-def _list_open_of(ledger: Ledger, member_id: str) -> list[ConflictReviewRow]:
-    return [row for row in list_open(ledger) if get_member_id(row) == member_id]
-
-
-def get_member_id(row: ConflictReviewRow) -> str:
-    return row.kept_side.member_id if row.kept_side else ""
-
-
-def get_step(row: ConflictReviewRow) -> str:
-    return row.kept_side.value if row.kept_side else ""
+def _list_open_of(ledger: Ledger, member_id: str) -> list[TheftRow]:
+    return [row for row in ledger.list_open_thefts() if row.member_id == member_id]
 
 
 def close(ledger: Ledger, batch: Batch, member_id: str, actor: str) -> None:
@@ -128,11 +112,11 @@ def close(ledger: Ledger, batch: Batch, member_id: str, actor: str) -> None:
         batch.append(MergeConflictReviewed(row.review_id), actor)
 
 
-def describe(row: ConflictReviewRow) -> tuple[str, tuple[str, ...]]:
+def describe(row: TheftRow) -> tuple[str, tuple[str, ...]]:
     """Return the summary and advice that `certmesh review` shows."""
-    if row.rule == THEFT_RULE:
-        return f"{row.kept}; closing this review dismisses all remaining steps", (row.lost,)
-    return f"{row.kept}; close this review when you have taken its step", (row.lost,)
+    if not row.step:
+        return f"{row.summary}; closing this review dismisses all remaining steps", (row.advice,)
+    return f"{row.summary}; close this review when you have taken its step", (row.advice,)
 
 
 def iter_lost_report_advice(ledger: Ledger) -> Iterator[str]:

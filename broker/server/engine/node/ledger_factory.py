@@ -34,7 +34,7 @@ from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.server.engine.node.membership import read_from_file_or_ledger
-from broker.server.ledger import audit
+from broker.server.ledger import audit, schema
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.copying import copy_ledger_to_sqlite_file
 from broker.server.ledger.journal import verify_hash_chain
@@ -157,10 +157,22 @@ def audit_local_ledger(settings: Settings, paths: Paths) -> audit.AuditReport:
 
 
 @contextmanager
-def read_local_ledger(settings: Settings, paths: Paths) -> Iterator[Connection]:
-    """Yield a read-only snapshot of the ledger. This is safe while the broker runs."""
+def read_local_ledger(
+    settings: Settings, paths: Paths, *, any_version: bool = False
+) -> Iterator[Connection]:
+    """Yield a read-only snapshot of the ledger. This is safe while the broker runs.
+
+    Raises:
+        ConflictError: The broker has not migrated the ledger yet, and `any_version` is not set.
+    """
     if not settings.broker.database:
         with read_snapshot(paths.ledger) as rows:
+            if not any_version and schema.read_schema_version(rows) < len(schema.MIGRATIONS):
+                raise ConflictError(
+                    f"{paths.ledger} is from an earlier release, because the node has not "
+                    "started since the upgrade",
+                    hint="run certmesh restart, or certmesh up if it is stopped, and try again",
+                )
             yield rows
         return
     with (

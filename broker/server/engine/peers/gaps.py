@@ -4,8 +4,6 @@ Warnings, hints and exit statuses about lost records come from `find_open`. What
 such as revoking by name, must not depend on it, because the operator can close a gap.
 
 A gap ends at a promotion, and its ID derives from that promotion, so a closed gap stays closed.
-`lost_side` has the former primary, the start of the period and the missing head, if a host has seen
-one. `kept_side` has the new primary, the end of the period and the cause of the promotion.
 """
 
 import hashlib
@@ -14,40 +12,17 @@ from typing import NamedTuple
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers.former_primaries import PrimaryChange
+from broker.server.ledger.gaps import Gap, Head, attach
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow
-from broker.wire.facts import ConflictSide, MergeConflict
+from broker.wire.facts import MergeConflict
 from broker.wire.facts_failover import (
     GAP_ACTOR,
     GAP_RULE,
-    GAP_RULES,
     RECOVERY_CAUSES,
     ROLLBACK_CAUSE,
 )
 
-REVIEWS_SCANNED_MAX = 5_000
 LOCAL_UNCHECKED_RESTORE = "unchecked-restore"
-
-
-class Head(NamedTuple):
-    """A journal entry that another host has seen."""
-
-    term: int
-    sequence: int
-    hash: str
-
-
-class Gap(NamedTuple):
-    review: ConflictReviewRow
-    end: ConflictSide
-    start: ConflictSide
-
-    @property
-    def head(self) -> Head | None:
-        if not self.start.value:
-            return None
-        term, sequence, row_hash = self.start.value.split()
-        return Head(int(term), int(sequence), row_hash)
 
 
 class OpenGaps(NamedTuple):
@@ -65,15 +40,6 @@ class OpenGaps(NamedTuple):
 
     def __bool__(self) -> bool:
         return any(self)
-
-
-def list_open(ledger: Ledger) -> list[Gap]:
-    """Return the records of the open gaps, oldest first."""
-    return [
-        Gap(row, row.kept_side, row.lost_side)
-        for row in ledger.reviews(REVIEWS_SCANNED_MAX)
-        if row.rule in GAP_RULES and row.kept_side and row.lost_side
-    ]
 
 
 def get_unchecked_restore(ledger: Ledger) -> UnixSeconds | None:
@@ -98,22 +64,22 @@ def find_open(ledger: Ledger) -> OpenGaps:
     restores, losses, unmerged = [], [], set()
     if unchecked_at := get_unchecked_restore(ledger):
         restores.append(unchecked_at)
-    for gap in list_open(ledger):
-        if gap.end.value in RECOVERY_CAUSES:
-            restores.append(gap.end.at)
+    for gap in ledger.list_open_gaps():
+        if gap.cause in RECOVERY_CAUSES:
+            restores.append(gap.end_at)
         elif host := find_awaited_host(ledger, gap):
             unmerged.add(host)
         else:
-            losses.append(gap.end.at)
+            losses.append(gap.end_at)
     return OpenGaps(max(restores, default=None), max(losses, default=None), tuple(sorted(unmerged)))
 
 
 def find_awaited_host(ledger: Ledger, gap: Gap) -> str | None:
     """Return the former primary, if it is a standby and so can still return the missing rows."""
-    if gap.end.value in RECOVERY_CAUSES:
+    if gap.cause in RECOVERY_CAUSES:
         return None
     standbys = (row for row in ledger.list_ca_key_holders() if row.role == "standby")
-    return next((row.host for row in standbys if row.member_id == gap.start.member_id), None)
+    return next((row.host for row in standbys if row.member_id == gap.former_id), None)
 
 
 def extend_hint(ledger: Ledger, hint: str) -> str:
@@ -130,27 +96,27 @@ def make_id(succession: PrimaryChange) -> str:
     return hashlib.sha256(f"{GAP_RULE} {succession.stamp.sort_key}".encode()).hexdigest()[:32]
 
 
-def build_record(
-    ledger: Ledger, succession: PrimaryChange, evidence: str, head: Head | None
-) -> MergeConflict:
-    stamp, fact = succession.stamp, succession.fact
+def measure(ledger: Ledger, succession: PrimaryChange, head: Head | None) -> Gap:
+    """Return the gap that ends at a promotion."""
     former = ledger.member(succession.former_id)
-    start = ConflictSide(
-        former.host if former else fact.host,
-        _find_start_time(ledger, succession),
-        succession.former_id,
-        " ".join(map(str, head or ())),
+    return Gap(
+        former_id=succession.former_id,
+        former_host=former.host if former else succession.fact.host,
+        start_at=_find_start_time(ledger, succession),
+        new_host=succession.fact.host,
+        end_at=UnixSeconds(succession.stamp.at),
+        cause=succession.fact.cause,
+        head=head,
     )
-    end = ConflictSide(fact.host, UnixSeconds(stamp.at), value=fact.cause)
-    return MergeConflict(make_id(succession), GAP_RULE, fact.host, "", evidence, end, start)
 
 
 def open_once(
     ledger: Ledger, batch: Batch, succession: PrimaryChange, evidence: str, head: Head | None = None
 ) -> None:
     """Open the gap before a promotion, unless it is open or was closed."""
-    if not ledger.has_review(make_id(succession)):
-        batch.append(build_record(ledger, succession, evidence, head), GAP_ACTOR)
+    review = MergeConflict(make_id(succession), GAP_RULE, succession.fact.host, "", evidence)
+    if not ledger.has_review(review.review_id):
+        batch.append(attach(review, measure(ledger, succession, head)), GAP_ACTOR)
 
 
 def _find_start_time(ledger: Ledger, succession: PrimaryChange) -> UnixSeconds:

@@ -9,7 +9,6 @@ from broker.server.authority.names import guest_text, shared_names
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
-from broker.server.engine.peers import service_lifetimes
 from broker.server.holders.guests import lookup
 from broker.server.holders.guests.names import (
     check_names_allowed_and_unused,
@@ -69,7 +68,7 @@ def create_guest(
         owner=guest.host_id,
         below=guest.below,
         shared=shared_names.require_consent(sharings, share=params.share),
-        follows_policy=bool(params.host_id) and not params.lifetime_s,
+        follows_policy=guest.follows_policy,
     )
     batch.append(fact, operator)
     return guest
@@ -101,6 +100,7 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
         host_id=params.host_id,
         below=normalize_acme_challenge_domains(params.below),
         created_at=caller.now,
+        follows_policy=bool(params.host_id) and not params.lifetime_s,
     )
     check_names_allowed_and_unused(guests, guest, (*guest.names, *guest.below), caller.now)
     return guest
@@ -167,8 +167,7 @@ def set_service_lifetime(
     """Give a service a fixed lifetime, or with 0 let it follow the policy. Idempotent."""
     follows = not lifetime_s
     lifetime_s = _check_lifetime_within_apple_limit(lifetime_s or guest.lifetime_s)
-    followed = service_lifetimes.follows_policy(guests.ledger, guest)
-    if (follows, lifetime_s) != (followed, guest.lifetime_s):
+    if (follows, lifetime_s) != (guest.follows_policy, guest.lifetime_s):
         guests.node.require_no_other_primary_possible(caller.now_ms)
         fact = GuestNamesChanged(
             guest.guest_id, guest.label, guest.names, lifetime_s, guest.below, (), follows

@@ -99,7 +99,7 @@ def get_guest(
         ),
         probes=describe_guest_probe_statuses(guests, guest, caller.now),
         restored_at=gaps.find_open(guests.ledger).restored_at,
-        follows_policy=service_lifetimes.follows_policy(guests.ledger, guest),
+        follows_policy=guest.follows_policy,
         allows_wildcards=mesh.policy.wildcards,
         key_type=_read_key_type(certificates[0]) if certificates else "",
         file_format=certificates[0].file_format if certificates else "",

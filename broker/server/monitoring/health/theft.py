@@ -19,12 +19,12 @@ from broker.server.cluster.replication.theft_reviews import Step
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Moment
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow, MemberRow, RolloverRow
+from broker.server.ledger.rows import MemberRow, RolloverRow
+from broker.server.ledger.thefts import TheftRow
 from broker.server.monitoring.health.finding import Finding
 from broker.server.monitoring.health.state import HealthState
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.wire.facts import TOTPRotated
-from broker.wire.facts_failover import THEFT_RULE
 from broker.wire.failover_probes import SlotReport, SlotSummary
 from broker.wire.problems import Action, Problem, ProblemCode
 
@@ -36,7 +36,7 @@ class Theft(NamedTuple):
     """The stolen key holders, their open manual steps, and when the last one lost its role."""
 
     holders: Sequence[MemberRow]
-    reviews: Sequence[ConflictReviewRow]
+    reviews: Sequence[TheftRow]
     cut_off_at: int
 
     def exposes(self, ledger: Ledger, pin: str) -> bool:
@@ -87,13 +87,13 @@ def _find(health: HealthState) -> Theft | None:
     ledger = health.ledger
     if health.node.role not in {"primary", "standby"}:
         return None
-    rows = theft_reviews.list_open(ledger)
-    member_ids = dict.fromkeys(map(theft_reviews.get_member_id, rows))
+    rows = ledger.list_open_thefts()
+    member_ids = dict.fromkeys(row.member_id for row in rows)
     if not (holders := list(filter(None, map(ledger.member, member_ids)))):
         return None
     ends = filter(None, (key_custody.find_end(ledger, holder) for holder in holders))
     cut_off_at = max((end.local_stamp.at for end in ends), default=rows[-1].at)
-    return Theft(holders, [row for row in rows if row.rule != THEFT_RULE], cut_off_at)
+    return Theft(holders, [row for row in rows if row.step], cut_off_at)
 
 
 def _is_reported_by_primary(health: HealthState) -> bool:
@@ -141,13 +141,14 @@ def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Actio
 
 def _iter_manual_steps(theft: Theft, *steps: Step) -> Iterator[Action]:
     for step in steps:
-        rows = (row for row in theft.reviews if theft_reviews.get_step(row) == step)
+        rows = (row for row in theft.reviews if row.step == step)
         yield from map(_describe_manual_step, rows)
 
 
-def _describe_manual_step(row: ConflictReviewRow) -> Action:
+def _describe_manual_step(row: TheftRow) -> Action:
     return Action(
-        f"certmesh review close {short_id(row.review_id)}", advice=f"{row.lost}; when that is done"
+        f"certmesh review close {short_id(row.review_id)}",
+        advice=f"{row.advice}; when that is done",
     )
 
 

@@ -86,7 +86,7 @@ def record_merge_conflict_alerts(
     Only reviews from the current election term count.
     """
     ledger = notifications.ledger
-    if not ledger.count_open_conflict_reviews():
+    if not ledger.count_open_reviews():
         return
     term, _, sequence = (ledger.get_local_value(LOCAL_REVIEWED_TO) or b"").decode().partition(" ")
     after = int(sequence) if sequence and int(term) == ledger.term else 0

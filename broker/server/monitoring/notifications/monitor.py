@@ -6,7 +6,7 @@ These report events. Alerts about lasting problems come from the health verdict.
 from broker.common.clock import boottime_ms
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.batch import Batch
-from broker.server.engine.peers import former_primaries, gaps
+from broker.server.engine.peers import former_primaries
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.notifications import AlertRow
 from broker.server.monitoring.notifications import alert_sources, deduplication, outbox
@@ -143,7 +143,7 @@ def _record_promotion_alert(
     is_forced = former_primaries.is_forced(fact) and not notifications.ledger.is_shared
     if is_forced:
         detail = f"An operator made {fact.host} the primary. {previous} did not hand over."
-    if any(gap.review.sequence > sequence for gap in gaps.list_open(notifications.ledger)):
+    if any(gap.sequence > sequence for gap in notifications.ledger.list_open_gaps()):
         detail += " The last changes may be missing: see certmesh review list."
     if fact.caretaker:
         detail += f" {fact.host} is a caretaker: it renews, but refuses enrollment."

@@ -108,7 +108,7 @@ def _collect_compliance_inputs(
         outside=_find_hosts_with_disallowed_names(status, mesh),
         clock_off_s=status.node.clock_off_s,
         clock_limit_s=status.settings.failover.skew_refuse.s,
-        reviews=status.ledger.count_open_conflict_reviews(),
+        reviews=status.ledger.count_open_reviews(),
         rows=trail.chain.rows,
         first_bad=trail.chain.first_bad,
         witnesses=status.audit.witnesses.count_members_with_matching_head(caller.now),

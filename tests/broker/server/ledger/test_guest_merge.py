@@ -110,7 +110,7 @@ def test_split_brain_merge_keeps_all_guests_whose_names_do_not_conflict(ledger: 
         at=NOW - 9,
     )
     assert active_guest_ids(ledger) == ["92", "91"]
-    assert ledger.count_open_conflict_reviews() == 0
+    assert ledger.count_open_reviews() == 0
 
 
 def test_older_guest_wins_a_conflict_over_a_name_that_was_added_later(ledger: Ledger) -> None:

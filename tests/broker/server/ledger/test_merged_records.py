@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from broker.common.units import UnixSeconds
 from broker.server.ledger.ledger import Ledger
-from broker.server.ledger.rows import ConflictReviewRow
+from broker.server.ledger.reviews import ReviewRow
 from broker.wire import facts
 from broker.wire.facts import AnyFact, RecordOrigin
 from tests.support.ledger.fact_builders import (
@@ -394,11 +394,11 @@ def test_conflict_stays_listed_until_reviewed_and_does_not_reappear(ledger: Ledg
     write(ledger, make_merge_conflict_record("d1"), make_merge_conflict_record("d2", "db"))
     first = ledger.reviews(1)[0]
     texts = ("hostname", "web1", "member a1", "member a2")
-    assert first == ConflictReviewRow("d1", *texts, UnixSeconds(NOW), first.sequence)
+    assert first == ReviewRow("d1", *texts, UnixSeconds(NOW), first.sequence)
     write(ledger, facts.MergeConflictReviewed("d1"), make_merge_conflict_record("d1"))
     write_merged_records(ledger, make_merge_conflict_record("d1"), make_merge_conflict_record("d3"))
     assert [row.review_id for row in ledger.reviews(9)] == ["d2", "d3"]
-    assert ledger.count_open_conflict_reviews() == 2
+    assert ledger.count_open_reviews() == 2
     assert [ledger.has_review(name) for name in ("d1", "d2", "d9")] == [True, True, False]
     write_merged_records(ledger, facts.MergeConflictReviewed("d2"), first=90)
     assert [row.review_id for row in ledger.reviews(9)] == ["d3"]

@@ -86,7 +86,7 @@ def test_upgrade_from_version_1_rebuilds_tables_from_journal(home: Path) -> None
         make_merged_record(member_joined("mail", "a3"), 1, 40),
         make_merge_conflict_record("d1"),
     )
-    assert (ledger.member_count(), ledger.count_open_conflict_reviews()) == (3, 1)
+    assert (ledger.member_count(), ledger.count_open_reviews()) == (3, 1)
     ledger.close()
     assert read_schema_version(path) == len(schema.MIGRATIONS)
 

@@ -198,7 +198,7 @@ def test_schema_changes_require_a_new_version(home: Path) -> None:
     tables = ledger._connection.execute("SELECT sql FROM sqlite_schema ORDER BY name").fetchall()
     ledger.close()
     digest = hashlib.sha256(repr(tables).encode()).hexdigest()
-    assert (CURRENT_VERSION, digest[:16]) == (14, SCHEMA_DIGEST)
+    assert (CURRENT_VERSION, digest[:16]) == (15, SCHEMA_DIGEST)
 
 
 def _corrupt_journal_row(path: Path) -> None:

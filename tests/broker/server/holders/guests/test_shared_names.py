@@ -15,7 +15,6 @@ from broker.common.errors import (
 from broker.server.authority.names import shared_names
 from broker.server.authority.names.issuance_quota import ISSUANCE_QUOTA
 from broker.server.cluster.replication.reviews import describe_merge_conflict_review
-from broker.server.engine.peers import service_lifetimes
 from broker.wire import guests as wire
 from broker.wire.approval import ApprovalListView, ApprovalView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, LockAuthority
@@ -224,7 +223,7 @@ def test_merge_that_overwrites_a_grant_keeps_the_winners_choice_of_lifetime(make
     mesh.cuts.clear()
     mesh.run(15_000)
     ledger = birch.broker.ledger
-    assert service_lifetimes.follows_policy(ledger, ledger.find_active_guest_by_label("web"))
+    assert ledger.find_active_guest_by_label("web").follows_policy
     (review,) = (describe_merge_conflict_review(ledger, row) for row in ledger.reviews(9))
     assert review.todo[0].endswith(f"cert grant web --to nas --name {DOCS}")
 

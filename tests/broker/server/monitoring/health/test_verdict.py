@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms
 from broker.common.display.health import describe_unknown_mesh
@@ -83,9 +84,9 @@ def test_failing_backups_alert_once_across_a_restart(home: Path) -> None:
         assert (notice.event, notice.subject) == (RAISED, "atlas")
         assert notice.hint == "certmesh backup create"
         assert "no space" in notice.detail
-        # What release 0.3.0 would have to decode after a downgrade.
-        [(body,)] = atlas.broker.ledger._fetch_all("SELECT body FROM notices")
-        assert msgspec.msgpack.decode(body)["event"] == "notify.test"
+        as_stored_by_0_5 = msgspec.msgpack.encode(replace(notice, event="notify.test"))
+        atlas.broker.ledger._connection.execute("UPDATE notices SET body = ?", (as_stored_by_0_5,))
+        assert list_notifications(atlas) == [notice]
 
 
 def test_default_events_compare_equal_to_those_of_an_older_key_holder(mesh: InProcessMesh) -> None:

@@ -79,7 +79,7 @@ def test_split_brain_merge_conflict_sends_no_notification_if_settings_exclude_it
     with mesh_with_notifications(home, "birch", "cedar", "dune", notify=quiet) as mesh:
         create_policy_conflict(mesh)
         assert list_merge_review_notifications(mesh["birch"]) == []
-        assert mesh["birch"].broker.ledger.count_open_conflict_reviews() == 1
+        assert mesh["birch"].broker.ledger.count_open_reviews() == 1
 
 
 def test_access_that_only_the_former_primary_knew_is_alerted_after_the_merge(home):
