@@ -1,5 +1,7 @@
 """Journal records about guests: devices that hold certificates but run no node."""
 
+import msgspec
+
 from broker.wire.base import JournalRecord
 from broker.wire.guests import GuestUse, get_service_name
 from broker.wire.ids import DER, Count, Hex, Host, Text, UnixSeconds
@@ -10,7 +12,7 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
 
     `below` lists domains in which the guest may use any name that it validates with a challenge.
     `owner` is the member that keeps the key and renews the certificate, if any.
-    `shared` lists the names that its owner or another service already had. With `follows_policy`,
+    `shared` lists the names that its host or another service already had. With `follows_policy`,
     `lifetime_s` is only for older releases, and the policy's current lifetime applies.
     """
 
@@ -19,7 +21,7 @@ class GuestCreated(JournalRecord, frozen=True, tag="guest.created"):
     names: tuple[Text, ...]
     use: GuestUse
     lifetime_s: Count
-    owner: Hex = ""
+    host_id: Hex = msgspec.field(default="", name="owner")
     below: tuple[Text, ...] = ()
     shared: tuple[Text, ...] = ()
     follows_policy: bool = False

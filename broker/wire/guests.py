@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import Literal
 
+import msgspec
+
 from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
@@ -65,7 +67,7 @@ class GuestListEntry(Body, frozen=True):
     state: Text
     created_at: UnixSeconds
     not_after: UnixSeconds | None = None
-    owner: Text = ""
+    host: Text = msgspec.field(default="", name="owner")
     below: tuple[Text, ...] = ()
     reason: Text = ""
     renewed_by: Text = ""

@@ -2,6 +2,7 @@
 
 from typing import Annotated, Literal
 
+import msgspec
 from msgspec import Meta
 
 from broker.wire import ids
@@ -19,7 +20,7 @@ class ServiceSetup(Body, frozen=True, omit_defaults=True):
     """
 
     has_copies: bool = False
-    owner: ids.Text = ""
+    user: ids.Text = msgspec.field(default="", name="owner")
     units: Annotated[tuple[_Word, ...], Meta(max_length=8)] = ()
     restart: bool = False
     group_readable: bool = False

@@ -521,7 +521,7 @@ def _get_json_output_fields(view: type[msgspec.Struct]) -> Fields:
         if field.name.endswith("_ms"):
             fields[f"{field.name[:-3]}_s"] = float | None if type(None) in get_args(hint) else float
         else:
-            fields[field.name] = _convert_to_json_output_type(hint)
+            fields[field.encode_name] = _convert_to_json_output_type(hint)
     return fields
 
 

@@ -19,7 +19,7 @@ ALLOWED = {
     "broker/common/display/health.py": "the warnings of an older broker, which sends no codes",
     "broker/common/display/hints.py": "the commands in a message, which it rewrites",
     "broker/server/cluster/failover/reachability.py": "a protocol phrase in probe replies",
-    "broker/server/engine/node/peer_auth.py": "the mark of a merge in stored revocations",
+    "broker/server/engine/peers/peer_auth.py": "the mark of a merge in stored revocations",
     "broker/server/holders/renewal/deployment_reports.py": "a mark in stored deployment reports",
     "broker/server/cluster/replication/standbys.py": "a protocol phrase in probe results",
     "broker/wire/codec.py": "the errors of msgspec",

@@ -58,7 +58,7 @@ class KeyHolderVerifier:
         except MeshError as error:
             raise ssl.SSLCertVerificationError(error.detail) from None
         if key_holders.find_by_certificate(self._body, certificate) is None:
-            self._rejected_names.append(key_holders.get_certificate_owner_name(certificate))
+            self._rejected_names.append(key_holders.get_certified_host(certificate))
             raise ssl.SSLCertVerificationError(
                 "CERTIFICATE_VERIFY_FAILED: the server is not a CA host"
             )
@@ -93,7 +93,7 @@ class KeyHolderVerifier:
             or key_holders.find_by_certificate(self._body, self._bundle_server) is not None
         ):
             return []
-        return [key_holders.get_certificate_owner_name(self._bundle_server)]
+        return [key_holders.get_certified_host(self._bundle_server)]
 
     def _fetch_newest_trust_bundle(self, body: TrustBundleContents) -> TrustBundleContents:
         """Ask the other CA nodes for a newer trust bundle than `body`, and return the newest.

@@ -97,7 +97,7 @@ def find_primary_endpoint(
     )
 
 
-def get_certificate_owner_name(leaf: x509.Certificate) -> str:
+def get_certified_host(leaf: x509.Certificate) -> str:
     """Return a display name for the owner of a certificate."""
     common = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     # A host name that is too long for the CN appears only as the first SAN.

@@ -49,9 +49,11 @@ def read_from_certificate(der: bytes, decoded: dict[str, Any], address: str) -> 
     if serial <= 0:
         raise NotAMemberError("the client certificate's serial number is not positive")
     fingerprint = hashlib.sha256(der).hexdigest()
-    owners = [value for kind, value in _list_subject_attributes(decoded) if kind == "serialNumber"]
-    owner = owners[0] if len(owners) == 1 else ""
-    return AuthenticatedPeer(f"{serial:x}", host, fingerprint, until, address, owner)
+    member_ids = [
+        value for kind, value in _list_subject_attributes(decoded) if kind == "serialNumber"
+    ]
+    member_id = member_ids[0] if len(member_ids) == 1 else ""
+    return AuthenticatedPeer(f"{serial:x}", host, fingerprint, until, address, member_id)
 
 
 def decode_peer_certificate(read: Callable[[], dict[str, Any] | None]) -> dict[str, Any]:

@@ -18,13 +18,13 @@ from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 class SessionWithoutClientCertificate:
     """Fetches from enrollment ports, verifying each peer's name against the pinned roots.
 
-    With an `owner`, the peer must have that member ID. Its certificate may then have expired,
+    With a `server_id`, the peer must have that member ID. Its certificate may then have expired,
     because a machine that was replaced cannot renew it.
     """
 
-    def __init__(self, membership: Membership, owner: str = "") -> None:
+    def __init__(self, membership: Membership, server_id: str = "") -> None:
         self._roots = load_trusted_roots(membership)
-        self._owner = owner
+        self._server_id = server_id
 
     def fetch(
         self,
@@ -44,14 +44,14 @@ class SessionWithoutClientCertificate:
             server_name=endpoint.server_name,
             timeout_s=effective_timeout_s,
             check_peer=self._check_owner,
-            checks_dates=not self._owner,
+            checks_dates=not self._server_id,
         ) as session:
             urls = build_https_urls(endpoint.addresses, endpoint.enroll_port, path)
             return session.fetch(urls, bytes_max, body)
 
     def _check_owner(self, der: bytes) -> None:
-        if self._owner:
-            require_issued_to_member(x509.load_der_x509_certificate(der), self._owner)
+        if self._server_id:
+            require_issued_to_member(x509.load_der_x509_certificate(der), self._server_id)
 
     def call(
         self,

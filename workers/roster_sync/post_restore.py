@@ -95,11 +95,11 @@ class PostRestoreBundleFetchTask:
 
 
 def _open_session_without_client_cert(
-    _paths: Paths, membership: Membership, owner: str = ""
+    _paths: Paths, membership: Membership, server_id: str = ""
 ) -> PeerSessionProtocol:
     from workers.roster_sync.anonymous_session import SessionWithoutClientCertificate  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
 
-    return SessionWithoutClientCertificate(membership, owner)
+    return SessionWithoutClientCertificate(membership, server_id)
 
 
 def _fetch_trust_bundle(

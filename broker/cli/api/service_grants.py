@@ -21,7 +21,7 @@ def find(api: APIClient, service: str, host: str) -> wire.GuestListEntry | None:
     for label in (service, f"{service}@{host}"):
         with suppress(NotFoundError, MalformedMessageError):
             guest = api.call(wire.GetGuest(label)).guest
-            if (guest.owner, guest.state) == (host, "active"):
+            if (guest.host, guest.state) == (host, "active"):
                 return replace(guest, label=label)
     return None
 

@@ -32,7 +32,7 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
             continue  # it does not work now either, and `cert list` says so
         config = original
         if move.from_root and (config.place or config.destination.has_reload):
-            destinations[config.label] = replace(config.destination, owner=config.owner or "root")
+            destinations[config.label] = replace(config.destination, user=config.user or "root")
             config = replace(config, helper=helper.socket)
         elif obstacle := _find_place_obstacle(move, config):
             yield obstacle

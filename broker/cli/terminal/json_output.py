@@ -21,13 +21,13 @@ def to_json_value(value: msgspec.Struct) -> dict[str, Any]:
     times = _find_timestamp_fields(type(value))
     result: dict[str, Any] = {}
     for field in msgspec.structs.fields(value):
-        content = getattr(value, field.name)
+        name, content = field.encode_name, getattr(value, field.name)
         if field.name in times and content is not None:
-            result[field.name] = format_rfc3339(content)
-        elif field.name.endswith("_ms"):
-            result[f"{field.name[:-3]}_s"] = None if content is None else content / 1000
+            result[name] = format_rfc3339(content)
+        elif name.endswith("_ms"):
+            result[f"{name[:-3]}_s"] = None if content is None else content / 1000
         else:
-            result[field.name] = _convert_nested_value_to_json(content)
+            result[name] = _convert_nested_value_to_json(content)
     return result
 
 

@@ -143,11 +143,13 @@ def _describe_unread_entry(entry: FileEntry) -> Description:
 
 def _describe_private_key(der: bytes, certificates: list[x509.Certificate]) -> Description:
     key = load_der_private_key(der, password=None).public_key()
-    owner = next((each for each in certificates if _read_public_key(each) == key), None)
-    note = f"belongs to the certificate with serial {owner.serial_number:x}" if owner else ""
-    problem = "matches no certificate in this file" if certificates and not owner else ""
-    if owner and any(
-        each != owner and is_issuer_of(owner, each) for each in _list_leaves(certificates)
+    certified = next((each for each in certificates if _read_public_key(each) == key), None)
+    note = (
+        f"belongs to the certificate with serial {certified.serial_number:x}" if certified else ""
+    )
+    problem = "matches no certificate in this file" if certificates and not certified else ""
+    if certified and any(
+        each != certified and is_issuer_of(certified, each) for each in _list_leaves(certificates)
     ):
         problem = "it is the key of the CA, not of the certificate that the CA issued"
     return Description(kind="private key", key=describe_public_key(key), note=note, problem=problem)

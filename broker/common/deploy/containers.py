@@ -441,12 +441,12 @@ def _inspect_together(engine: str, identifiers: list[str]) -> list[Container]:
     return [found for one in identifiers for found in _inspect_together(engine, [one])]
 
 
-def find_network_owner(engine: str, container: Container) -> Container:
+def find_network_provider(engine: str, container: Container) -> Container:
     """Return the container whose network this one uses, which is usually itself."""
-    kind, _, owner = container.host_config.network_mode.partition(":")
+    kind, _, other = container.host_config.network_mode.partition(":")
     if kind != "container":
         return container
-    if not (found := _inspect_together(engine, [owner])):
+    if not (found := _inspect_together(engine, [other])):
         raise ReloadError(f"the container whose network {container.plain_name} uses is gone")
     return found[0]
 

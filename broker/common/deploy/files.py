@@ -143,7 +143,7 @@ def _split_certificates(pem: bytes) -> set[bytes]:
 def _set_owner_and_mode(descriptor: int, destination: Destination, mode: int) -> None:
     # Group, mode, owner: the wrong group never has access, and a process that has given a file away
     # may lack the capability to change its mode.
-    uid, gid = service_files.resolve_owner_to_uid_and_gid(destination.owner)
+    uid, gid = service_files.resolve_user_and_group(destination.user)
     os.fchown(descriptor, -1, gid)
     os.fchmod(descriptor, mode)
     os.fchown(descriptor, uid, gid)

@@ -21,7 +21,7 @@ class Destination(msgspec.Struct, frozen=True):
 
     Attributes:
         directory: Receives the files. Empty if there is only a unit to reload.
-        owner: USER[:GROUP] of the files, or empty for the user who writes them.
+        user: USER[:GROUP] of the files, or empty for the user who writes them.
         created: The topmost directory that `cert add` created on the way to `directory`, if any.
         pkcs12: Whether to write a PKCS #12 keystore too.
         unit: The systemd unit to reload, if any.
@@ -35,7 +35,7 @@ class Destination(msgspec.Struct, frozen=True):
     """
 
     directory: str = ""
-    owner: str = ""
+    user: str = msgspec.field(default="", name="owner")
     group_readable: bool = False
     created: str = ""
     pkcs12: bool = False

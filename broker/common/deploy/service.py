@@ -32,8 +32,8 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         command: The command that makes the service load a new certificate.
         run_as: The user that runs the command, as in `hook.user`.
         place: A directory that receives copies of the files, or empty for none.
-        owner: The owner of the copies as USER[:GROUP], or empty for the node's user.
-        group_readable: Whether the owner's group may read the copies.
+        user: The USER[:GROUP] of the copies, or empty for the node's user.
+        group_readable: Whether that group may read the copies.
         crl_reload: Whether the service is also reloaded for a new CRL. None means that it is if
             the files are copied, there is a `unit`, or the command is a reload, but not with
             `restart`.
@@ -67,7 +67,7 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
     command: tuple[Text, ...] = ()
     run_as: Text = ""
     place: Text = ""
-    owner: Text = ""
+    user: Text = msgspec.field(default="", name="owner")
     group_readable: bool = False
     crl_reload: bool | None = None
     key: KeyType = "p256"
@@ -125,7 +125,7 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         """Where the files go, and the unit that loads them."""
         return Destination(
             self.place,
-            self.owner,
+            self.user,
             self.group_readable,
             self.created,
             self.pkcs12,
@@ -144,7 +144,7 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         """What the key holders keep in case this host has to be replaced."""
         return ServiceSetup(
             has_copies=bool(self.place),
-            owner=self.owner,
+            user=self.user,
             units=self.destination.units,
             restart=self.restart,
             group_readable=self.group_readable,

@@ -58,7 +58,7 @@ def _get_services_symlink_path(paths: Paths, host: str) -> Path:
     return paths.certificates / host / "services"
 
 
-def resolve_owner_to_uid_and_gid(owner: str) -> tuple[int, int]:
+def resolve_user_and_group(owner: str) -> tuple[int, int]:
     """Return the UID and GID for `USER[:GROUP]`, where each is a name, a number or empty.
 
     The group defaults to the user's own, if the user has an account.

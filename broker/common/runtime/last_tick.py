@@ -48,8 +48,8 @@ class SharedPage:
 
     def load(self, run: Path) -> Millis | None:
         """Return the stored time, or None if there is none for this node."""
-        owner, tick_ms = _RECORD.unpack(self._memory) if self._memory is not None else (0, 0)
-        return Millis(tick_ms) if tick_ms and owner == zlib.crc32(bytes(run)) else None
+        run_crc, tick_ms = _RECORD.unpack(self._memory) if self._memory is not None else (0, 0)
+        return Millis(tick_ms) if tick_ms and run_crc == zlib.crc32(bytes(run)) else None
 
 
 shared_page = SharedPage()

@@ -66,15 +66,15 @@ def apply_guest_created(
         sql_common.encode_json_column(fact.names),
         sql_common.encode_json_column(fact.below),
     )
-    row = (fact.label, names, fact.use, fact.lifetime_s, fact.owner, below)
+    row = (fact.label, names, fact.use, fact.lifetime_s, fact.host_id, below)
     values = (fact.guest_id, ctx.sequence, *row, ctx.at, ctx.stamp.sort_key)
     if not db.execute(
         sql_common.add_on_conflict_clause_if_merged(_INSERT_GUEST, ctx), values
     ).rowcount:
         return
-    if fact.owner:
+    if fact.host_id:
         _update_follows_policy(db, fact, ctx)
-    revocation = db.execute(_FIRST_REVOCATION, (fact.guest_id, fact.owner)).fetchone()
+    revocation = db.execute(_FIRST_REVOCATION, (fact.guest_id, fact.host_id)).fetchone()
     if revocation is not None:
         db.execute(_REVOKE_GUEST, (*revocation, fact.guest_id))
         return

@@ -48,7 +48,7 @@ _IS_SERIAL_LISTED = """SELECT 1 FROM ssh_revocations WHERE usage = ?1 AND item =
     UNION ALL SELECT 1 FROM ssh_certificates c JOIN revocations m ON m.member_id = c.holder_id
         WHERE c.usage = ?1 AND c.serial = ?2"""
 _LABELS = "SELECT label, last_serial, term, at FROM ssh_label_revocations"
-_KEY_OWNERS = """SELECT m.member_id, m.host FROM ssh_host_keys k
+_MEMBERS_WITH_KEY = """SELECT m.member_id, m.host FROM ssh_host_keys k
     JOIN members m ON m.member_id = k.member_id WHERE k.key_hash = ? AND m.state = 'active'"""
 
 
@@ -227,9 +227,9 @@ class SSHQueries(Store):
         statement = "SELECT key_hash FROM ssh_host_keys WHERE member_id = ? ORDER BY 1"
         return [row[0] for row in self._fetch_all(statement, (member_id,))]
 
-    def list_ssh_host_key_owners(self, key_hash: str) -> dict[str, str]:
+    def list_members_with_ssh_host_key(self, key_hash: str) -> dict[str, str]:
         """Return the host names, by ID, of the active members that proved they have this key."""
-        return dict(self._fetch_all(_KEY_OWNERS, (key_hash,)))
+        return dict(self._fetch_all(_MEMBERS_WITH_KEY, (key_hash,)))
 
     def list_ssh_certificates_of_holder(self, holder_id: str) -> list[SSHCertificateRow]:
         """Return the certificates of a member, or of a user's key."""

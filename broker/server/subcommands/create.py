@@ -29,13 +29,13 @@ from broker.server.authority.keys.vault import (
 )
 from broker.server.authority.signing.issue import SERIAL_BYTES, make_serial_from_random_bytes
 from broker.server.engine.core.lock import hold_broker_lock
+from broker.server.engine.node.endpoints import build_endpoint
 from broker.server.engine.node.ledger_factory import open_local_ledger
 from broker.server.engine.node.membership import (
     get_local_node_name,
     read_membership,
     write_membership,
 )
-from broker.server.engine.node.peer_auth import build_endpoint
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki import external_root, recovery_kit, shared_root_key
 from broker.server.rules.pki.authority import (

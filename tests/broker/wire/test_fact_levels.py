@@ -25,7 +25,7 @@ IGNORABLE_FIELDS: dict[str, set[str]] = {
 
 
 def list_fields(tag: str) -> set[str]:
-    return {*RECORDS[tag].__struct_fields__, *FIELD_LEVELS.get(tag, ())}
+    return {*RECORDS[tag].__struct_encode_fields__, *FIELD_LEVELS.get(tag, ())}
 
 
 def list_pinned_fields(tag: str) -> set[str]:

@@ -139,14 +139,14 @@ def make_origin_timestamp(term: int, sequence: int) -> UnixSeconds:
 
 
 def make_guest_created_record(
-    guest_id: str, label: str = "printer", *names: str, owner: str = ""
+    guest_id: str, label: str = "printer", *names: str, host_id: str = ""
 ) -> facts.GuestCreated:
     """Return the journal record that registers a guest, a certificate holder without a node.
 
     Its names default to `LABEL.home.arpa`.
     """
     granted = names or (f"{label}.home.arpa",)
-    return facts.GuestCreated(guest_id, label, granted, "server", 365 * DAY_S, owner)
+    return facts.GuestCreated(guest_id, label, granted, "server", 365 * DAY_S, host_id)
 
 
 def make_guest_certified_record(
@@ -255,7 +255,7 @@ direct_fact: st.SearchStrategy[AnyFact] = st.one_of(
     st.builds(make_merge_conflict_record, _reviews, _hosts),
     st.builds(facts.MergeConflictReviewed, _reviews),
     st.builds(
-        make_guest_created_record, _guests, _hosts, _names, owner=st.one_of(st.just(""), _members)
+        make_guest_created_record, _guests, _hosts, _names, host_id=st.one_of(st.just(""), _members)
     ),
     st.builds(make_guest_changed_record, _guests, _names, _names),
     st.builds(make_guest_revoked_record, _guests, st.one_of(st.just(""), _guest_serials)),

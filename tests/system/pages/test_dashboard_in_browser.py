@@ -477,7 +477,7 @@ def test_service_is_listed_as_a_service_and_never_as_a_device(
 ) -> None:
     mesh = dashboard_server.mesh
     mesh.services = (replace(mesh.services[0], names=("mail.home.arpa",)),)
-    grants = [replace(PRINTER, label=label, owner="mail") for label in ("postfix@mail", "imap")]
+    grants = [replace(PRINTER, label=label, host="mail") for label in ("postfix@mail", "imap")]
     dashboard_server.broker.answers[ListGuests] = lambda _: GuestsView((*grants, PRINTER), 3)
     navigate_to_path(page, "/guests")
     expect(page.locator("tbody a")).to_have_text(["printer"])
@@ -623,7 +623,7 @@ def test_failed_service_shows_on_every_page_that_lists_it(
     problem = f"service printer on mail failed at the reload step ({XSS_PAYLOAD})"
     failed = replace(mesh.services[0], name="printer", state="failed", step="reload")
     mesh.services = (replace(failed, detail=XSS_PAYLOAD, problem=problem),)
-    mesh.guest_view = replace(mesh.guest_view, guest=replace(mesh.guest_view.guest, owner="mail"))
+    mesh.guest_view = replace(mesh.guest_view, guest=replace(mesh.guest_view.guest, host="mail"))
     for path in ("/", "/deployments", "/members/mail", "/guests/printer"):
         navigate_to_path(page, path)
         expect(page.locator("#problems")).to_contain_text(problem)

@@ -271,7 +271,7 @@ def test_deferred_change_is_answered_and_recorded(
 @pytest.mark.long
 def test_service_names_are_granted_to_the_standby_that_asked(mesh: InProcessMesh) -> None:
     request = guests.AuthorizeServiceCertificate("web", ("web.home.arpa",), "server", "", "ann")
-    assert Console(mesh, "birch").ask(request, guests.GuestView).guest.owner == "birch"
+    assert Console(mesh, "birch").ask(request, guests.GuestView).guest.host == "birch"
 
 
 @pytest.mark.long

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from broker.common.clock import wall_clock_s
 from broker.common.errors import NotFoundError, RevokedError, StorageError
 from broker.server.authority.signing import crl
-from broker.server.engine.node import peer_auth
+from broker.server.engine.peers import peer_auth
 from broker.wire.base import Reply
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service

@@ -43,7 +43,7 @@ def test_service_certificate_files_are_copied_and_then_its_command_runs_once(
     tls.mkdir()
     script = f"cp {tls}/fullchain.pem {home}/read; echo $CERTMESH_HOST >> {home}/runs"
     own = pwd.getpwuid(os.geteuid()).pw_name
-    harness.configure(command=("/bin/sh", "-c", script), run_as=own, place=str(tls), owner=own)
+    harness.configure(command=("/bin/sh", "-c", script), run_as=own, place=str(tls), user=own)
     assert harness.renew_due_and_get_error() == ""
     assert (home / "runs").read_text() == "wiki\n"
     assert (home / "read").read_bytes() == (tls / "fullchain.pem").read_bytes()
@@ -60,7 +60,7 @@ def test_copied_files_belong_to_the_configured_user_and_symlinks_are_not_followe
     tls = home / "tls"
     tls.mkdir()
     (tls / ".key.pem.new").symlink_to(home / "elsewhere")
-    harness.configure(place=str(tls), owner="nobody")
+    harness.configure(place=str(tls), user="nobody")
     assert harness.renew_due_and_get_error() == ""
     assert {file.owner() for file in tls.iterdir()} == {"nobody"}
     assert not (home / "elsewhere").exists()
@@ -260,7 +260,7 @@ def test_another_cas_files_in_an_existing_destination_are_left_alone(
 def test_copies_can_belong_to_numeric_ids_and_be_group_readable(
     harness: ServiceCertHarness, tls: Path
 ) -> None:
-    assert harness.add(place=str(tls), owner="54472:54473", group_readable=True) == ""
+    assert harness.add(place=str(tls), user="54472:54473", group_readable=True) == ""
     stats = {name: (tls / name).stat() for name in ("key.pem", "ca.pem")}
     assert {name: (s.st_uid, s.st_gid, stat.S_IMODE(s.st_mode)) for name, s in stats.items()} == {
         "key.pem": (54472, 54473, 0o640),

@@ -62,7 +62,7 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
         "unused": [
             grant
             for grant in guests
-            if (host := grant.owner)
+            if (host := grant.host)
             and (host, get_service_name(grant.label)) not in added
             and first.host in {"", host}
             and first.after < host <= (services.next_after or host)

@@ -46,7 +46,7 @@ async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequest
     revoked = request.query.get("revoked") == "true"
     view = await fetch_guests(broker, ListGuests(request.query.get("after", ""), revoked=revoked))
     return {
-        "guests": [guest for guest in view.guests if revoked or not guest.owner],
+        "guests": [guest for guest in view.guests if revoked or not guest.host],
         "next_after": view.next_after,
         "revoked": revoked,
         "probe_problems": PROBE_PROBLEMS,
@@ -61,14 +61,14 @@ async def _build_guest_page_context(request: HTTPRequest, broker: BrokerRequeste
         "deployment": await _find_deployment(view, broker),
         "person": None if request.caller.lacks_admin_scope else await _find_owner(view, broker),
         "entered": request.body.person if isinstance(request.body, OwnerForm) else "",
-        "section": "/deployments" if view.guest.owner else "/guests",
+        "section": "/deployments" if view.guest.host else "/guests",
         "probe_problems": PROBE_PROBLEMS,
     }
 
 
 async def _find_owner(view: GuestView, broker: BrokerRequester) -> str | None:
     """Return an active device's owner, "" if it has none, or None if that is not known."""
-    if view.guest.owner or view.guest.state != "active":
+    if view.guest.host or view.guest.state != "active":
         return None
     try:
         listed = await broker.ask(ListOwners(view.guest.label), OwnersView)
@@ -93,9 +93,9 @@ async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> Content:
 async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployment | None:
     """Return the deployment of a guest that is a member's service."""
     guest = view.guest
-    if not guest.owner or guest.state != "active":
+    if not guest.host or guest.state != "active":
         return None
-    listed = await broker.ask(ListDeployments(guest.owner), DeploymentsView)
+    listed = await broker.ask(ListDeployments(guest.host), DeploymentsView)
     services = (entry for entry in listed.deployments if entry.kind == "service")
     return next((entry for entry in services if entry.name == get_service_name(guest.label)), None)
 

@@ -206,7 +206,7 @@ class PeerSession:
     Args:
         timeout_s: Timeout for a whole call, across all addresses.
         credentials: A TLS context cache to share with other sessions.
-        owner: The member ID that the server must have. If empty, only its name is verified.
+        server_id: The member ID that the server must have. If empty, only its name is verified.
     """
 
     def __init__(
@@ -216,13 +216,13 @@ class PeerSession:
         *,
         timeout_s: float = TIMEOUT_S,
         credentials: ClientCredentials | None = None,
-        owner: str = "",
+        server_id: str = "",
     ) -> None:
         self._credentials = credentials or ClientCredentials(paths, membership)
         self._timeout_s = timeout_s
         self._sessions: dict[str, NoRedirectSession] = {}
         self._version = ""
-        self._owner = owner
+        self._server_id = server_id
         self._sockets = OpenSockets(self._check_server_certificate)
 
     def __enter__(self) -> Self:
@@ -315,8 +315,8 @@ class PeerSession:
         leaf = _load_node_certificate(der)
         if is_certificate_revoked(self._credentials.crl_file, leaf):
             raise ssl.SSLCertVerificationError("CERTIFICATE_VERIFY_FAILED: revoked")
-        if self._owner:
-            require_issued_to_member(leaf, self._owner)
+        if self._server_id:
+            require_issued_to_member(leaf, self._server_id)
 
     def _get_session_for_server(self, server_name: str) -> NoRedirectSession:
         version, context = self._credentials.get_current_tls_context()

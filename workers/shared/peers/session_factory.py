@@ -16,10 +16,12 @@ if TYPE_CHECKING:
 class SessionFactory(Protocol):
     """Opens an HTTPS session to another node.
 
-    `owner`, if set, is the member ID that the server must have.
+    `server_id`, if set, is the member ID that the server must have.
     """
 
-    def __call__(self, paths: Paths, membership: Membership, owner: str = "", /) -> "PeerSession":
+    def __call__(
+        self, paths: Paths, membership: Membership, server_id: str = "", /
+    ) -> "PeerSession":
         """Open a session for this membership."""
         ...
 
@@ -31,7 +33,7 @@ def make_peer_session_factory(timeout_s: float) -> SessionFactory:
     """
     shared: dict[Membership, ClientCredentials] = {}
 
-    def open_session(paths: Paths, membership: Membership, owner: str = "") -> "PeerSession":
+    def open_session(paths: Paths, membership: Membership, server_id: str = "") -> "PeerSession":
         from workers.shared.peers.session import ClientCredentials, PeerSession  # noqa: PLC0415 (costs 12 MB; see the module docstring)
 
         if membership not in shared:
@@ -39,7 +41,7 @@ def make_peer_session_factory(timeout_s: float) -> SessionFactory:
             shared[membership] = ClientCredentials(paths, membership)
         credentials = shared[membership]
         return PeerSession(
-            paths, membership, timeout_s=timeout_s, credentials=credentials, owner=owner
+            paths, membership, timeout_s=timeout_s, credentials=credentials, server_id=server_id
         )
 
     return open_session

@@ -222,7 +222,7 @@ def _report_key_holders(
 def _reject_bare_service(ctx: CLIContext, target: str) -> None:
     with suppress(MeshError):
         guests = service_grants.list_guests(ctx.create_api_client())
-        hosts = [one.owner for one in guests if one.owner and get_service_name(one.label) == target]
+        hosts = [one.host for one in guests if one.host and get_service_name(one.label) == target]
         if hosts:
             choices = " or ".join(f"{target}@{host}" for host in hosts)
             raise click.UsageError(f"to revoke the service {target}, name its host: {choices}")

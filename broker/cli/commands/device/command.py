@@ -328,10 +328,10 @@ def list_(ctx: CLIContext, *, revoked: bool) -> None:
     if ctx.json:
         ctx.screen.print_json("guest-list", {"guests": [to_json_value(entry) for entry in guests]})
         return
-    if any(entry.owner for entry in guests):
+    if any(entry.host for entry in guests):
         command = ctx.format_command(f"cert list {'--revoked' if revoked else '--services'}")
         ctx.screen.print_note(f"for services, see {command}")
-    guests = [entry for entry in guests if not entry.owner]
+    guests = [entry for entry in guests if not entry.host]
     if revoked:
         _print_revoked_guests(ctx, guests)
         return
@@ -383,10 +383,10 @@ def show(ctx: CLIContext, *, label: str) -> None:
 
 
 def _fetch_state_word(ctx: CLIContext, entry: GuestListEntry, now: int) -> str:
-    if not entry.owner or entry.state == "revoked":
+    if not entry.host or entry.state == "revoked":
         return vocabulary.get_device_label(entry, now).word
     with suppress(MeshError):
-        for service in service_grants.list_deployed(ctx.create_api_client(), entry.owner):
+        for service in service_grants.list_deployed(ctx.create_api_client(), entry.host):
             if service.name == get_service_name(entry.label):
                 return vocabulary.format_deployment(service.state)
     return "unknown"
@@ -408,7 +408,7 @@ def _print_guest(
     entry, now = view.guest, wall_clock_s()
     state = _fetch_state_word(ctx, entry, now)
     rows = [
-        ("service" if entry.owner else "device", entry.label),
+        ("service" if entry.host else "device", entry.label),
         ("state", f"{state}: {entry.reason}" if entry.reason else state),
         ("use", entry.use),
     ]
@@ -417,8 +417,8 @@ def _print_guest(
     rows.append(("names", ", ".join(entry.names) or "-"))
     if entry.below:
         rows.append(("subdomains of", ", ".join(entry.below)))
-    if entry.owner or entry.renewed_by:
-        rows.append(("renewed by", entry.owner or format_renewal_method(entry.renewed_by)))
+    if entry.host or entry.renewed_by:
+        rows.append(("renewed by", entry.host or format_renewal_method(entry.renewed_by)))
     rows.append(("since", format_rfc3339(entry.created_at)))
     ctx.screen.print_label_value_pairs(rows)
     if view.probes:

@@ -87,8 +87,8 @@ def _preview(ctx: CLIContext, request: RevokeGuest, *, force: bool) -> int:
         may_extend = request.account or request.compromised or view.restored_at
         is_done = state == "revoked" and not may_extend
         text = revoking.describe_plan(_describe_known(request, view), is_done=is_done)
-        if view.guest.owner:
-            text += f"; it runs on {view.guest.owner}"
+        if view.guest.host:
+            text += f"; it runs on {view.guest.host}"
     payload = {
         "guest": request.label,
         "serial": request.serial,
@@ -158,7 +158,7 @@ def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
             hint=ctx.format_command(f"device show {label}"),
         )
     entry = view.guest
-    where = f" It runs on {entry.owner} as {', '.join(entry.names)}." if entry.owner else ""
+    where = f" It runs on {entry.host} as {', '.join(entry.names)}." if entry.host else ""
     ctx.confirm(f"Revoke {target}?{where}", "nothing was revoked")
     result = ctx.unless_done(lambda: ctx.create_api_client().call(request))
     if result is not None and not ctx.json:

@@ -258,7 +258,7 @@ def _note_services(ctx: CLIContext, host: str) -> None:
         return
     with suppress(MeshError):  # the revocation must not depend on this
         guests = service_grants.list_guests(ctx.create_api_client())
-        if names := [one.label.partition("@")[0] for one in guests if one.owner == host]:
+        if names := [one.label.partition("@")[0] for one in guests if one.host == host]:
             ctx.screen.print_note(
                 f"revoking {host} also revokes its services: {abbreviate_list(names, limit=20)}"
             )

@@ -117,11 +117,11 @@ def _describe_ca_outage_tolerance(view: StatusView) -> str:
         _describe_outage_budget_status(view.outage),
         _get_first_expiring_cert_or_crl(view),
     )
-    owner = "a host's" if many else "this host's"
+    whose = "a host's" if many else "this host's"
     if deployment := name_first_expiring_deployment(view):
-        owner, first = "the", f"certificate of {deployment}"
+        whose, first = "the", f"certificate of {deployment}"
     if view.survives_until <= view.now:
-        expired = f"{owner} {first}"
+        expired = f"{whose} {first}"
         return f"{expired} has expired" + (f" ({budget})" if budget else "")
     subject = "every host" if many else "this host"
     remaining = ", ".join(filter(None, (format_duration(view.survives_until - view.now), budget)))

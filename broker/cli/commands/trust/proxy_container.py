@@ -68,15 +68,15 @@ def _describe(engine: str, container: Container, service: ProxyService, port: in
     place = ProxyLocation(
         container.plain_name, directory=directory if PLAIN_PATH.fullmatch(directory) else ""
     )
-    owner = containers.find_network_owner(engine, container)
-    if owner.host_config.network_mode == "host":
+    provider = containers.find_network_provider(engine, container)
+    if provider.host_config.network_mode == "host":
         return place
-    inner = next((one.inner_port for one in owner.published_ports if one.port == port), 0)
+    inner = next((one.inner_port for one in provider.published_ports if one.port == port), 0)
     place = place._replace(is_separate=True, port=inner)
-    if owner.state.status != "running":
-        return place._replace(obstacle=f"{owner.plain_name} is not running")
-    place = place._replace(listening=frozenset(_list_sockets(str(owner.state.pid)).values()))
-    if not (gateways := list(filter(_is_own_address, owner.gateways))):
+    if provider.state.status != "running":
+        return place._replace(obstacle=f"{provider.plain_name} is not running")
+    place = place._replace(listening=frozenset(_list_sockets(str(provider.state.pid)).values()))
+    if not (gateways := list(filter(_is_own_address, provider.gateways))):
         return place._replace(obstacle="none of its networks has this host as its gateway")
     # Compose may give a project another subnet after `down`, but Docker's own bridge stays.
     lasting = filter(_is_own_address, containers.list_default_gateways(engine))

@@ -28,7 +28,7 @@ from broker.server.authority.signing.unlock import (
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node import peer_auth
+from broker.server.engine.peers import peer_auth
 from broker.server.rules.pki.seal import unlock_ca_keys_with_slot_secret
 from broker.server.rules.pki.seal_format import KeySlot
 from broker.server.rules.pki.slots import PeerUnlockKeyShares
@@ -176,7 +176,7 @@ def store_key_share(
 
 
 @handler(by=Service.GATEWAY)
-def send_key_share_to_its_owner(
+def send_key_share_to_its_host(
     authority: AuthorityState, batch: Batch, caller: Caller, request: key_slots.FetchKeyShare
 ) -> key_slots.KeyShareReply:
     """Send a CA node the secret share stored here for it, so that it can unlock its CA key once.

@@ -17,7 +17,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.write_limits import RateQuota
-from broker.server.engine.node.peer_auth import authorize_member
+from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.rules.pki.authority import compute_sha256_fingerprint
 from broker.server.rules.pki.crl import is_serial_listed_in_crl
 from broker.server.rules.pki.csr import parse_csr

@@ -11,7 +11,7 @@ from broker.common.text import quote_if_unprintable
 from broker.server.cluster.audit.state import AuditState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
-from broker.server.engine.node.peer_auth import REJECTION_AUDIT_QUOTA
+from broker.server.engine.peers.peer_auth import REJECTION_AUDIT_QUOTA
 from broker.wire.base import Request
 from broker.wire.facts import ActionRefused
 from broker.wire.failover import StepDown

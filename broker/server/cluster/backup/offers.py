@@ -11,9 +11,8 @@ from broker.server.cluster.backup import fresh_copy, keepers
 from broker.server.cluster.backup.state import BackupState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
-from broker.server.engine.node import peer_auth
 from broker.server.engine.node.state import NodeState
-from broker.server.engine.peers import former_primaries, held_copies
+from broker.server.engine.peers import former_primaries, held_copies, peer_auth
 from broker.server.ledger.rows import MemberRow
 from broker.wire.backup_copies import CopyOffer, CopyReport, HeldCopy
 from broker.wire.roster import AuthenticatedPeer

@@ -18,7 +18,7 @@ from broker.common.settings.advertised_addresses import (
 from broker.common.units import Millis
 from broker.server.authority.signing import trust
 from broker.server.cluster.failover.state import FailoverState
-from broker.server.engine.node import peer_auth
+from broker.server.engine.node import endpoints
 from broker.server.rules.policy.names import make_tls_server_name
 from broker.server.rules.policy.rules import ADDRESSES_MAX
 from broker.wire import mdns_name
@@ -140,7 +140,7 @@ def list_mdns_primaries(
             hint.addresses,
             hint.port,
             mesh_port,
-            make_tls_server_name(host, peer_auth.get_mesh_domain(membership)),
+            make_tls_server_name(host, endpoints.get_mesh_domain(membership)),
         )
         for host, hint in announced.items()
         if host and host not in excluded

@@ -24,7 +24,8 @@ from broker.server.cluster.failover.takeover import feed_peer_message_to_electio
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node import peer_auth
+from broker.server.engine.node import endpoints
+from broker.server.engine.peers import peer_auth
 from broker.wire import failover_probes as wire
 from broker.wire import mdns_name
 from broker.wire.base import Ack
@@ -253,7 +254,7 @@ def _build_mdns_announcement(failover: FailoverState) -> wire.MDNSAnnouncement |
     if mesh is None or not ready:
         return None
     endpoint, label = (
-        peer_auth.build_local_endpoint(node, mesh.domain),
+        endpoints.build_local_endpoint(node, mesh.domain),
         mdns_name.build_mdns_service_label(node.host, mesh.mesh_id),
     )
     return wire.MDNSAnnouncement(

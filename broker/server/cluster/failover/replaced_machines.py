@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from broker.common.clock import wall_clock_s
 from broker.common.units import Millis
 from broker.server.cluster.failover.state import FailoverState, OldMachineContact
-from broker.server.engine.node import peer_auth
+from broker.server.engine.node import endpoints
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
 from broker.server.engine.peers import former_primaries
 from broker.server.ledger.ledger import Ledger
@@ -47,7 +47,7 @@ def list_queries(failover: FailoverState) -> list[PostRestoreMemberToQuery]:
     node = failover.node
     if not node.is_active_primary or node.restored_at() is None:
         return []
-    own = peer_auth.get_primary_endpoint(node)
+    own = endpoints.get_primary_endpoint(node)
     assert own is not None
     queries = []
     for row in list_replaced(failover.ledger):

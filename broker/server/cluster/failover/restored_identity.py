@@ -12,6 +12,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.server.cluster.failover.state import FailoverState, RestoreMarker
 from broker.server.engine.core.batch import Batch
+from broker.server.engine.node.endpoints import build_local_endpoint, get_mesh_domain
 from broker.server.engine.node.logic.revocations import (
     MEMBER_KIND,
     NO_EXPIRY,
@@ -19,7 +20,6 @@ from broker.server.engine.node.logic.revocations import (
     make_key,
 )
 from broker.server.engine.node.membership import write_membership
-from broker.server.engine.node.peer_auth import build_local_endpoint, get_mesh_domain
 from broker.wire.facts import RESTORE_METHOD, MemberJoined, MemberRevoked
 from broker.wire.ids import Hex
 

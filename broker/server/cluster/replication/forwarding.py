@@ -18,8 +18,7 @@ from broker.server.cluster.replication.state import ReplicationState
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply, ForwardedFrom
 from broker.server.engine.core.handler import RequestHandler, find_declared_handler, handler
-from broker.server.engine.node import peer_auth
-from broker.server.engine.peers import standby_levels
+from broker.server.engine.peers import peer_auth, standby_levels
 from broker.server.ledger.rows import MemberRow
 from broker.wire import codec
 from broker.wire import forwarding as wire

@@ -27,8 +27,8 @@ from broker.server.cluster.replication.unreplicated_entries import (
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node import peer_auth
 from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers import peer_auth
 from broker.server.ledger.journal_pages import (
     build_rows_from_replicated_entries,
     get_journal_position,

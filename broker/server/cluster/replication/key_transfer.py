@@ -23,7 +23,7 @@ from broker.server.cluster.replication.state import ReplicationState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import authorize_member
+from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki import key_transfer, seal
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, pem_to_der

@@ -11,12 +11,9 @@ from broker.server.cluster.replication.state import ReplicationState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import (
-    authorize_member,
-    build_local_endpoint,
-    get_mesh_domain,
-)
+from broker.server.engine.node.endpoints import build_local_endpoint, get_mesh_domain
 from broker.server.engine.peers import standby_levels
+from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.ledger.rows import MemberRow
 from broker.wire.base import Ack, Body
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct

@@ -15,9 +15,9 @@ from broker.common.host.addresses import (
     routed_addresses,
 )
 from broker.server.engine.core.batch import Batch
+from broker.server.engine.node.endpoints import build_local_endpoint, get_mesh_domain
 from broker.server.engine.node.logic.advertised_addresses import choose_advertised_addresses
 from broker.server.engine.node.membership import write_membership
-from broker.server.engine.node.peer_auth import build_local_endpoint, get_mesh_domain
 from broker.server.engine.node.state import NodeState
 from broker.wire.facts import MemberEndpointOrKeyChanged
 

@@ -20,7 +20,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.remote_grant import RemoteWorkerGrant
-from broker.server.engine.node.peer_auth import authorize_member
+from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.engine.processes.leases import publish_work_available
 from broker.server.engine.processes.logic import remote
 from broker.server.engine.processes.state import ProcessRegistry

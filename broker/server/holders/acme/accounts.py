@@ -132,10 +132,10 @@ def change_account_key(
     """Replace an account's key, unless another account already uses the new key."""
     acme.node.require_active_primary_role()
     row = authenticate_account(acme, request.signer)
-    key_owner = acme.ledger.get_acme_account_by_key_thumbprint(
+    account_with_key = acme.ledger.get_acme_account_by_key_thumbprint(
         request.key
     ) or acme.ledger.get_acme_account(request.key)
-    if key_owner is not None or request.key in acme.unapproved_accounts:
+    if account_with_key is not None or request.key in acme.unapproved_accounts:
         raise errors.AlreadyEnrolledError(
             "another account already uses this key", hint="generate a new account key"
         )

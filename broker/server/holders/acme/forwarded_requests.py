@@ -9,7 +9,7 @@ from typing import cast
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import collect_declared_handlers, handler
-from broker.server.engine.node import peer_auth
+from broker.server.engine.peers import peer_auth
 from broker.server.holders.acme import accounts, challenges, orders, revocation_and_ari
 from broker.server.holders.acme.state import ACMEState
 from broker.server.holders.login.sign_in import sign_in

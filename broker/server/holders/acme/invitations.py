@@ -9,7 +9,7 @@ from broker.server.authority.signing.issue import get_dns_name_shared_by_ca_node
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import build_local_endpoint
+from broker.server.engine.node.endpoints import build_local_endpoint
 from broker.server.holders.acme import accounts
 from broker.server.holders.acme.account_approval import grant_guest_more_names_and_domains
 from broker.server.holders.acme.authorizations import is_acme_open_to_any_client

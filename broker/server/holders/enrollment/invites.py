@@ -21,7 +21,7 @@ from broker.server.cluster.replication import key_custody, theft_reviews
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import get_primary_endpoint
+from broker.server.engine.node.endpoints import get_primary_endpoint
 from broker.server.holders.enrollment import name_conflicts, reusable, wrong_codes
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.ledger.reusable_invites import ReusableInviteRow

@@ -15,7 +15,8 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.lockout import get_source_lockout_key
-from broker.server.engine.node import peer_auth
+from broker.server.engine.node import endpoints
+from broker.server.engine.peers import peer_auth
 from broker.server.holders.enrollment import name_conflicts, reusable, wrong_codes
 from broker.server.holders.enrollment.approvals import JoinAwaitingApproval, queue_join_for_approval
 from broker.server.holders.enrollment.credential import (
@@ -351,7 +352,7 @@ def _build_join_reply(
         server_name=names.make_tls_server_name(host, mesh.domain),
         mesh_id=mesh.mesh_id,
         mesh_name=mesh.name,
-        primary=peer_auth.build_local_endpoint(enrollment.node, mesh.domain),
+        primary=endpoints.build_local_endpoint(enrollment.node, mesh.domain),
         term=enrollment.ledger.term,
         ticket_id=ticket.approval_id if ticket else "",
         words=ticket.words if ticket else (),

@@ -65,7 +65,7 @@ def create_guest(
         names=guest.names,
         use=guest.use,
         lifetime_s=guest.lifetime_s,
-        owner=guest.host_id,
+        host_id=guest.host_id,
         below=guest.below,
         shared=shared_names.require_consent(sharings, share=params.share),
         follows_policy=guest.follows_policy,

@@ -360,7 +360,7 @@ def build_guest_list_entry(
         state="active" if guest.is_active else "revoked",
         created_at=guest.created_at,
         not_after=UnixSeconds(in_use[0].not_after) if in_use else None,
-        owner="" if member is None else member.host,
+        host="" if member is None else member.host,
         below=guest.below,
         reason=guest.reason,
         renewed_by=get_renewal_method(way),

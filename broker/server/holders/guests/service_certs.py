@@ -15,8 +15,8 @@ from broker.server.engine.core import dry_run
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import authorize_requesting_member
 from broker.server.engine.peers import released_services, service_lifetimes
+from broker.server.engine.peers.peer_auth import authorize_requesting_member
 from broker.server.holders.guests import grants
 from broker.server.holders.guests.handlers import get_guest
 from broker.server.holders.guests.issue import GuestCertificateParams, issue_guest_certificate

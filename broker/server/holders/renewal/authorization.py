@@ -23,7 +23,7 @@ from broker.server.cluster.failover.gossip import verify_signed_renewal_authoriz
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.logic.remote_grant import RemoteWorkerGrant
-from broker.server.engine.node import peer_auth
+from broker.server.engine.peers import peer_auth
 from broker.server.holders.renewal.state import RenewalState
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.pki.authority import compute_sha256_fingerprint

@@ -14,7 +14,7 @@ import msgspec
 
 from broker.common.units import UnixSeconds
 from broker.server.engine.core.caller import Caller
-from broker.server.engine.node.peer_auth import get_primary_endpoint
+from broker.server.engine.node.endpoints import get_primary_endpoint
 from broker.server.engine.peers import presence
 from broker.server.engine.processes.state import POLL_DELAY_MS_MAX, Candidate
 from broker.server.holders.renewal import authorization, local_retry, rate_limit

@@ -20,7 +20,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.lockout import get_source_lockout_key
-from broker.server.engine.node import peer_auth
+from broker.server.engine.peers import peer_auth
 from broker.server.holders.renewal import old_key, refusals
 from broker.server.holders.renewal.handlers import renew_on_member_request
 from broker.server.holders.renewal.state import RenewalState

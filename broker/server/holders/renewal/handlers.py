@@ -10,8 +10,8 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.logic.certificate import LocalCertificateState
-from broker.server.engine.node.peer_auth import authorize_member
 from broker.server.engine.peers.deployments import record_own_reports
+from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.engine.processes.state import AwaitedWorkerTask
 from broker.server.holders.renewal import authorization, rate_limit
 from broker.server.holders.renewal.deployment_reports import record_deployment_report

@@ -16,8 +16,8 @@ from broker.server.cluster.failover import address_search
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.node.clock import has_evidence_of_clock_skew
+from broker.server.engine.node.endpoints import get_primary_endpoint
 from broker.server.engine.node.logic.certificate import DEPLOYED_STATES, LocalCertificateState
-from broker.server.engine.node.peer_auth import get_primary_endpoint
 from broker.server.holders.renewal.rate_limit import OWN_CERTIFICATE_KEY, forget_own_attempt
 from broker.server.holders.renewal.state import RenewalState
 from broker.server.rules.policy.renewal_schedule import Backoff

@@ -6,7 +6,7 @@ these checks use what outlasts it: the member ID, the key and the list of host c
 
 from broker.common import errors
 from broker.server.engine.node.logic import revocations
-from broker.server.engine.node.peer_auth import REMOTE_REJOIN_HINT
+from broker.server.engine.peers.peer_auth import REMOTE_REJOIN_HINT
 from broker.server.holders.renewal.authorization import get_member_newest_and_served_serials
 from broker.server.holders.renewal.state import RenewalState
 from broker.server.ledger.rows import CertificateRow, MemberRow

@@ -25,7 +25,7 @@ from broker.server.engine.node.logic.revocations import (
     RevocationEvidence,
     select_expired_revocations,
 )
-from broker.server.engine.node.peer_auth import authorize_member, reject_revoked_peer
+from broker.server.engine.peers.peer_auth import authorize_member, reject_revoked_peer
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki.crl import list_crl_serials, verify_crl
 from broker.wire import revocation_reports as wire

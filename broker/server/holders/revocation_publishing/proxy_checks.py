@@ -11,9 +11,9 @@ from broker.server.authority.signing import crl, trust
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node import peer_auth
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
+from broker.server.engine.peers import peer_auth
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s, has_reported_since
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.rules.pki import ssh_identities

@@ -10,11 +10,8 @@ from broker.server.cluster.failover.takeover import feed_peer_message_to_electio
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import (
-    authorize_bundle_reader,
-    get_primary_endpoint,
-    reject_revoked_peer,
-)
+from broker.server.engine.node.endpoints import get_primary_endpoint
+from broker.server.engine.peers.peer_auth import authorize_bundle_reader, reject_revoked_peer
 from broker.server.holders.roster.state import RosterState
 from broker.server.rules.election.inputs import PeerObservation
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, pem_to_der

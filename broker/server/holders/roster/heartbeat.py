@@ -49,11 +49,12 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.write_limits import RateQuota
 from broker.server.engine.host_reports.presence import MemberPresence
-from broker.server.engine.node import peer_auth
+from broker.server.engine.node import endpoints
 from broker.server.engine.node.state import AlertDelegationToPrimary, MembershipRejection, NodeState
 from broker.server.engine.peers import (
     clone_detection,
     deployments,
+    peer_auth,
     silent_key_holders,
     standby_levels,
 )
@@ -124,7 +125,7 @@ def record_heartbeat(
     return HeartbeatAnswer(
         valid=request.pin == mesh.pin
         or request.pin in trust.get_rollover_ca_fingerprints(roster.authority),
-        primary=peer_auth.get_primary_endpoint(node),
+        primary=endpoints.get_primary_endpoint(node),
         term=node.term,
         bundle_sequence=bundle.bundle_sequence if bundle else 0,
         clock=caller.now,
@@ -366,7 +367,7 @@ def prepare_heartbeat(
             *known,
             *address_search.list_unknown_mdns_primaries(roster.failover, caller.now_ms),
         )
-        endpoint = peer_auth.build_local_endpoint(node, peer_auth.get_mesh_domain(membership))
+        endpoint = endpoints.build_local_endpoint(node, endpoints.get_mesh_domain(membership))
     hosts = [holder.host for holder in targets]
     silent_key_holders.count_heartbeat(node, hosts)
     missed = _find_unresponsive_key_holders(node, hosts, caller.now_ms)
@@ -547,7 +548,7 @@ def _update_primary_endpoint(
         # A standby's record may be older than this node's own.
         address_search.record_lead(roster.failover, expected, endpoint.addresses, by=sender)
         return
-    name = make_tls_server_name(expected, peer_auth.get_mesh_domain(membership))
+    name = make_tls_server_name(expected, endpoints.get_mesh_domain(membership))
     endpoint = msgspec.structs.replace(endpoint, server_name=name)
     if sender == expected:
         endpoint = address_search.keep_working_address(endpoint, address)

@@ -29,8 +29,9 @@ from broker.server.cluster.failover.role import restore_election_from_saved_stat
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
+from broker.server.engine.node.endpoints import get_mesh_domain
 from broker.server.engine.node.membership import write_membership
-from broker.server.engine.node.peer_auth import authorize_member, get_mesh_domain
+from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.holders.enrollment import name_conflicts
 from broker.server.holders.renewal import local_retry
 from broker.server.holders.roster.member_views import build_member_summary

@@ -18,8 +18,7 @@ from broker.server.cluster.replication.long_poll import count_live_and_caught_up
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node import peer_auth
-from broker.server.engine.peers import gaps
+from broker.server.engine.peers import gaps, peer_auth
 from broker.server.engine.peers.deployments import save_changed_reports
 from broker.server.engine.peers.presence import compute_possibly_online_timeout_s
 from broker.server.holders.roster import alert_secrets, replacement
@@ -339,7 +338,9 @@ def _list_ssh_host_keys(
     if member.state == "active":
         revoked.update(proven)
     unproven = (
-        key for key in claimed - {*revoked, *proven} if not ledger.list_ssh_host_key_owners(key)
+        key
+        for key in claimed - {*revoked, *proven}
+        if not ledger.list_members_with_ssh_host_key(key)
     )
     return tuple(sorted(map(format_fingerprint, revoked))), tuple(
         sorted(map(format_fingerprint, unproven))

@@ -286,7 +286,7 @@ def _list_file_options(report: DeploymentReport, setup: ServiceSetup) -> list[st
     """Return the options of `cert add` that decide which files there are, and who reads them."""
     values = {
         "--to": report.place if setup.has_copies else "",
-        "--user": setup.owner,
+        "--user": setup.user,
         "--key": "" if setup.key == "p256" else setup.key,
     }
     flags = {

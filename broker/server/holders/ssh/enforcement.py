@@ -3,9 +3,8 @@
 from typing import Literal, NamedTuple
 
 from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_report
-from broker.server.engine.node import peer_auth
 from broker.server.engine.node.state import NodeState
-from broker.server.engine.peers import host_services
+from broker.server.engine.peers import host_services, peer_auth
 from broker.server.engine.peers.presence import (
     compute_possibly_online_timeout_s,
     is_silent_since_restore,

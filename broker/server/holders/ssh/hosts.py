@@ -11,7 +11,7 @@ from broker.server.authority.signing.issue import get_dns_name_shared_by_ca_node
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node.peer_auth import authorize_requesting_member
+from broker.server.engine.peers.peer_auth import authorize_requesting_member
 from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh import authority
 from broker.server.ledger.rows import MemberRow, MeshRow
@@ -125,7 +125,7 @@ def _reject_revoked_or_duplicate(
             f"the SSH host key of {member.host} is revoked",
             hint=NEW_KEYS_HINT.format(host=member.host),
         )
-    key_users = ledger.list_ssh_host_key_owners(key.key_hash)
+    key_users = ledger.list_members_with_ssh_host_key(key.key_hash)
     if member.member_id in key_users:
         return
     if key.key_hash not in proven:

@@ -25,9 +25,8 @@ from broker.server.cluster.failover.clone_detection import (
 )
 from broker.server.cluster.replication.reviews import iter_review_warnings
 from broker.server.engine.core.caller import Moment
-from broker.server.engine.node import peer_auth
 from broker.server.engine.node.clock import make_clock_skew_warning
-from broker.server.engine.peers import clone_detection, former_primaries
+from broker.server.engine.peers import clone_detection, former_primaries, peer_auth
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
 from broker.server.holders.enrollment import reusable, wrong_codes
 from broker.server.holders.login.config import iter_login_warnings

@@ -20,8 +20,13 @@ from broker.server.cluster.backup.keepers import ABSENCE_S_MAX, PROVEN_UPTIME_S
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.node import peer_auth
-from broker.server.engine.peers import held_copies, host_services, presence, standby_levels
+from broker.server.engine.node import endpoints
+from broker.server.engine.peers import (
+    held_copies,
+    host_services,
+    presence,
+    standby_levels,
+)
 from broker.server.ledger.rows import MemberRow
 from broker.server.monitoring.shared_settings import apply, store
 from broker.server.monitoring.shared_settings.state import ReporterCandidate, SharingState
@@ -126,7 +131,7 @@ def _get_content(sharing: SharingState, feature: str) -> store.Content:
 
 def _list_usable(sharing: SharingState, member: MemberRow | None = None) -> tuple[str, ...]:
     """Return the shared targets, but one on loopback only if the member is on this machine."""
-    endpoint = member.endpoint if member else peer_auth.get_primary_endpoint(sharing.node)
+    endpoint = member.endpoint if member else endpoints.get_primary_endpoint(sharing.node)
     is_here = endpoint is not None and all(map(is_loopback, endpoint.addresses))
     urls = {kind: _get_content(sharing, kind).values.get(_SECTION + kind) for kind in OPTION_KEYS}
     return tuple(
@@ -241,7 +246,7 @@ def _describe(sharing: SharingState, now: UnixSeconds) -> wire.ReportersView:
         is_ready = seen is not None and seen.digest == _build_offer(sharing, kinds).digest
         if member is not None:
             reporters.append(wire.Reporter(member.host, kinds, is_ready))
-    endpoint = peer_auth.get_primary_endpoint(sharing.node)
+    endpoint = endpoints.get_primary_endpoint(sharing.node)
     assert endpoint is not None, "this node is the primary"
     address = join_host_port(next(iter(endpoint.addresses), endpoint.host), endpoint.enroll_port)
     return wire.ReportersView(

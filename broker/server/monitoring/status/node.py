@@ -14,7 +14,7 @@ from broker.server.cluster.replication.standbys import describe_standbys
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import ALL_SERVICES, handler
-from broker.server.engine.node.peer_auth import get_mesh_domain, get_primary_endpoint
+from broker.server.engine.node.endpoints import get_mesh_domain, get_primary_endpoint
 from broker.server.engine.node.state import MembershipRejection
 from broker.server.engine.processes.logic.liveness import RegisteredWorker
 from broker.server.holders.renewal.deployed_certificates import list_certificates_in_use

@@ -154,15 +154,15 @@ def test_revoking_member_revokes_the_guests_it_owns(home: Path) -> None:
     )
     write(
         ledger,
-        make_guest_created_record("91", "grafana", owner="a1"),
-        make_guest_created_record("92", "wiki", owner="a2"),
+        make_guest_created_record("91", "grafana", host_id="a1"),
+        make_guest_created_record("92", "wiki", host_id="a2"),
     )
     write(ledger, make_guest_certified_record("91", "01"))
     assert [row.label for row in ledger.list_services_of_member("a1")] == ["grafana"]
     write(
         ledger,
         make_member_revoked_record("a1", "nas"),
-        make_merged_record(make_guest_created_record("93", "late", owner="a1"), 1, 40),
+        make_merged_record(make_guest_created_record("93", "late", host_id="a1"), 1, 40),
     )
     assert [row.label for row in ledger.guests(("", ""), 9)] == ["wiki"]
     assert [serial for serial, _ in list_revoked(ledger, NOW, "guest")] == ["01"]

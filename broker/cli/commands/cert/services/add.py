@@ -51,7 +51,7 @@ UNITS_MAX = 8
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
 _RELOADS = ("command", "root_command", "unit", "container")
 _REQUIRED_WITH = (
-    ("owner", "--user", ("place",), "--to DIR"),
+    ("user", "--user", ("place",), "--to DIR"),
     ("group_readable", "--group-readable", ("place",), "--to DIR"),
     ("pkcs12", "--pkcs12", ("place",), "--to DIR"),
     ("probe_wait", "--probe-wait", ("probes",), "--probe TARGET"),
@@ -122,7 +122,7 @@ class ServiceChange(NamedTuple):
 )
 @click.option(
     "--user",
-    "owner",
+    "user",
     default="",
     metavar="USER[:GROUP]",
     help="Let this user read the key. Takes names or numbers.",
@@ -212,7 +212,7 @@ def add(
     This host renews it, reloads the service, and checks its port. SERVICE is what you will call it
     in other commands. COMMAND, after --, is another way to make it load the files.
     """
-    has_user = bool(options["owner"])
+    has_user = bool(options["user"])
     container = complete_options(ctx, options, preset)
     if has_user and options["unit"]:
         _fill_in_place(options)
@@ -465,7 +465,7 @@ def fill_in_root_defaults(options: dict[str, Any]) -> None:
     if options["root_command"] or options["container"]:
         # Root must not read from a directory in which the node could put symlinks.
         _fill_in_place(options)
-        options["owner"] = options["owner"] or "root"
+        options["user"] = options["user"] or "root"
 
 
 def _fill_in_place(options: dict[str, Any]) -> None:

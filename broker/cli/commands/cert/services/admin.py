@@ -30,9 +30,9 @@ from broker.wire.problems import ProblemCode
 def _fetch_rows(api: APIClient) -> list[dict[str, Any]]:
     """Join the grants with the hosts' reports. A service may have only one of the two."""
     grants = {
-        (wire.get_service_name(one.label), one.owner): one
+        (wire.get_service_name(one.label), one.host): one
         for one in service_grants.list_guests(api)
-        if one.owner
+        if one.host
     }
     deployed = {(one.name, one.host): one for one in service_grants.list_deployed(api)}
     rows = []

@@ -166,7 +166,7 @@ def _format_options(config: ServiceCertificateConfig, names: Sequence[str]) -> d
     return {
         "--name": ", ".join(names),
         "--to": config.place,
-        "--user": config.owner,
+        "--user": config.user,
         "--group-readable": flag[config.group_readable],
         "--pkcs12": flag[config.pkcs12],
         "--reload": "" if config.restart else units,

@@ -10,7 +10,7 @@ from typing import Any
 import click
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import certs, container_owner, container_program
+from broker.cli.commands.cert.services import certs, container_program, container_user
 from broker.cli.commands.cert.services.presets import Instructions
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -53,13 +53,13 @@ def fill_in(ctx: CLIContext, options: dict[str, Any], preset: str | None) -> Con
         probes = tuple(dict.fromkeys(_locate_probe(container, url) for url in options["probes"]))
         if not command:
             _require_fixed_ports(container, probes)
-        if options["owner"]:
-            owner = container_owner.resolve(engine, container, options["owner"])
+        if options["user"]:
+            user = container_user.resolve(engine, container, options["user"])
         else:
             program = _find_program(container, probes)
-            owner = container_owner.choose(engine, container, program, recorded)
+            user = container_user.choose(engine, container, program, recorded)
     options.update(container=container.plain_name, engine=engine, restart=not command)
-    options.update(root_command=command, command=(), owner=owner, probes=probes)
+    options.update(root_command=command, command=(), user=user, probes=probes)
     if not command:
         options["hook_timeout"] = options["hook_timeout"] or RESTART_WAIT
         if probes:
@@ -71,8 +71,8 @@ def keep_owner(
     config: ServiceCertificateConfig, previous: ServiceCertificateConfig, container: Container
 ) -> ServiceCertificateConfig:
     """Keep a repeated line from giving the key to a user to whom it did not give it before."""
-    if previous.container and container_owner.is_plain_default(container, previous.owner):
-        return replace(config, owner=previous.owner)
+    if previous.container and container_user.is_plain_default(container, previous.user):
+        return replace(config, user=previous.user)
     return config
 
 
@@ -191,7 +191,7 @@ def print_notes(ctx: CLIContext, config: ServiceCertificateConfig, container: Co
             program = _find_program(container, config.probes)
             inside = container.find_directory(config.place)
             notes.append(_describe_restart(ctx, config, container, program))
-            notes.append(container_owner.describe_doubt(ctx, config, program))
+            notes.append(container_user.describe_doubt(ctx, config, program))
         if inside not in {"", config.place}:
             notes.append(f"in {name}, the files are in {inside}")
         if moving := _find_moving_port(container, config.probes):

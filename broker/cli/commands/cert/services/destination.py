@@ -25,7 +25,7 @@ from broker.common.errors import ConflictError, ForbiddenError, NotFoundError, S
 from broker.common.host.service_files import (
     SERVICES_DIR,
     UNCHANGED_ID,
-    resolve_owner_to_uid_and_gid,
+    resolve_user_and_group,
 )
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire.problems import ProblemCode
@@ -38,7 +38,7 @@ def plan(
 
     The node can write `previous`, so nothing in it decides what root does.
     """
-    _check_owner_exists(config.owner)
+    _check_owner_exists(config.user)
     node_user = get_hook_user_name(ctx.settings)
     is_confined = bool(node_user) or ctx.settings.users.uses_separate_accounts
     with run_as_root_if_started_as_root() as is_root:
@@ -81,7 +81,7 @@ def _plan_with_helper(
     helper = root_helper.RootHelper(build_systemd_unit(ctx.home, system=True))
     created = _find_directory_to_create(config.place, recorded)
     config = replace(config, created=created, helper=helper.socket)
-    destination = replace(config.destination, owner=config.owner or node_user)
+    destination = replace(config.destination, user=config.user or node_user)
     steps = helper.build_install_steps(node_user, {config.label: destination})
     steps = [*_build_owner_steps(destination, recorded), *steps]
     return config, [*_build_directory_steps(destination, as_root=True), *steps]
@@ -89,7 +89,7 @@ def _plan_with_helper(
 
 def _check_owner_exists(owner: str) -> None:
     try:
-        resolve_owner_to_uid_and_gid(owner)
+        resolve_user_and_group(owner)
     except LookupError as error:
         hint = "install the service first, or for a container use --user UID[:GID]"
         raise click.UsageError(f"{error}; {hint}") from None
@@ -173,13 +173,13 @@ def _check_node_can_deploy_alone(
         )
     if not node_user or not config.place:
         return
-    uid, gid = resolve_owner_to_uid_and_gid(config.owner)
-    own_uid, own_gid = resolve_owner_to_uid_and_gid(node_user)
+    uid, gid = resolve_user_and_group(config.user)
+    own_uid, own_gid = resolve_user_and_group(node_user)
     groups = {UNCHANGED_ID, own_gid, os.getegid(), *os.getgroups()}
     is_own_user = os.geteuid() == own_uid
     if uid not in {UNCHANGED_ID, own_uid} or (is_own_user and gid not in groups):
         raise ConflictError(
-            f"renewals on this node run as {node_user}, which cannot chown files to {config.owner}",
+            f"renewals on this node run as {node_user}, which cannot chown files to {config.user}",
             hint="omit --user and use --group-readable" if is_root else as_system,
         )
     place = Path(config.place)
@@ -217,7 +217,7 @@ def _build_owner_steps(destination: Destination, earlier: Destination | None) ->
     directory = destination.directory
     if earlier is None or earlier.directory != directory or not earlier.created:
         return []
-    before, after = ((each.owner, each.group_readable) for each in (earlier, destination))
+    before, after = ((each.user, each.group_readable) for each in (earlier, destination))
     if before == after or not os.path.lexists(directory):
         return []
     change, restore = (partial(files.set_directory_owner, each) for each in (destination, earlier))
@@ -226,8 +226,8 @@ def _build_owner_steps(destination: Destination, earlier: Destination | None) ->
 
 def find_access_problem(config: ServiceCertificateConfig) -> str:
     """Return why the owner of the files cannot reach them, and what to do, or ""."""
-    user, _, group = config.owner.partition(":")
-    uid, gid = resolve_owner_to_uid_and_gid(config.owner)
+    user, _, group = config.user.partition(":")
+    uid, gid = resolve_user_and_group(config.user)
     if not config.place or uid == 0 or not (user or group) or (user or group).isdecimal():
         return ""  # numbers are a container's, which sees only the mounted directory
     groups = {gid, *(os.getgrouplist(user, pwd.getpwnam(user).pw_gid) if user else ())}

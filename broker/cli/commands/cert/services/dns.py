@@ -62,15 +62,15 @@ def _build_records(
 
 
 def _fetch_all_servers(api: APIClient) -> list[service_dns.ServiceAddresses]:
-    grants = [one for one in service_grants.list_guests(api) if one.owner and one.use == "server"]
+    grants = [one for one in service_grants.list_guests(api) if one.host and one.use == "server"]
     probes = {(one.name, one.host): one.probes for one in service_grants.list_deployed(api)}
-    hosts = {grant.owner for grant in grants}
+    hosts = {grant.host for grant in grants}
     addresses = {host: api.call(GetMember(host)).member.address for host in hosts}
     return [
         service_dns.ServiceAddresses(
             grant.names,
-            probes.get((get_service_name(grant.label), grant.owner), ()),
-            (addresses[grant.owner],),
+            probes.get((get_service_name(grant.label), grant.host), ()),
+            (addresses[grant.host],),
         )
         for grant in grants
     ]

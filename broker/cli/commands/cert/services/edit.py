@@ -189,7 +189,7 @@ def _merge(saved: ServiceCertificateConfig, given: dict[str, Any]) -> dict[str, 
     if not options["command"] or options["container"]:
         obsolete += ["run_as"]
     if not options["place"]:
-        obsolete += ["owner", "group_readable", "pkcs12"]
+        obsolete += ["user", "group_readable", "pkcs12"]
     if not options["probes"]:
         obsolete += ["probe_wait", "probe_interval"]
     if not any(options[name] for name in (*_RELOADERS, "command")):

@@ -141,7 +141,7 @@ def warn_about_copies(
         )
     if previous and previous.has_reload and not config.has_reload:
         ctx.screen.print_note(f"nothing reloads {config.label} after a renewal any more")
-    if config.helper and config.group_readable and not config.owner:
+    if config.helper and config.group_readable and not config.user:
         ctx.screen.warn(
             ProblemCode.SERVICE_KEY_SHARED,
             "the key is readable by the node's own group, which other services may share; to "

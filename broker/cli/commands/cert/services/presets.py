@@ -79,7 +79,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Set the options of `cert add` that were not given. A COMMAND replaces the reload."""
         options["place"] = options["place"] or self._choose_directory(options["label"])
         unit = options["unit"] or self.unit
-        options["owner"] = options["owner"] or self.user or _inspect_unit(unit).user or "root"
+        options["user"] = options["user"] or self.user or _inspect_unit(unit).user or "root"
         if not (options["unit"] or options["command"]):
             self._fill_in_reload(options)
         if self.probe_wait and not options["probe_wait"]:

@@ -13,7 +13,7 @@ from broker.common.deploy.service import ServiceCertificateConfig
 from broker.common.duration import Duration, format_duration_exact
 
 _CONFIG_FIELDS = {"directory": "place", "timeout_ms": "hook_timeout_ms", "command": "root_command"}
-_FLAGS = {"place": "--to", "owner": "--user", "probes": "--probe", "names": "--name"}
+_FLAGS = {"place": "--to", "user": "--user", "probes": "--probe", "names": "--name"}
 
 
 def read_from_root(
@@ -27,7 +27,7 @@ def read_from_root(
         return None
     fields = {_CONFIG_FIELDS.get(name, name): value for name, value in asdict(recorded).items()}
     if not recorded.directory:
-        fields["owner"] = ""  # root records an owner even without files
+        fields["user"] = ""  # root records an owner even without files
     return replace(config, **fields)
 
 
@@ -37,7 +37,7 @@ def to_options(config: ServiceCertificateConfig) -> dict[str, Any]:
     return {
         "use": config.use,
         "place": config.place,
-        "owner": config.owner,
+        "user": config.user,
         "group_readable": config.group_readable,
         "pkcs12": config.pkcs12,
         "reload": () if config.restart else setup.units,

@@ -7,7 +7,7 @@ import tarfile
 import click
 import pytest
 
-from broker.cli.commands.cert.services import container, container_owner, container_program
+from broker.cli.commands.cert.services import container, container_program, container_user
 from broker.common.deploy import container_lookup, containers, programs
 from broker.common.deploy.containers import Binding, Config, Container, HostConfig, Mount, State
 from broker.common.deploy.messages import Destination
@@ -75,7 +75,7 @@ def test_compose_service_must_be_unique_and_yields_to_a_container_name(existing)
 
 def test_removed_container_is_stopped_until_another_takes_its_files(existing):
     assert find("web").activity == find("blog-web-1").activity == "stopped"
-    assert container_owner.choose("docker", find("web"), None, RECORDED) == "77"
+    assert container_user.choose("docker", find("web"), None, RECORDED) == "77"
     with pytest.raises(NotFoundError):
         find("db")
     existing.append(make("news-web-1", mounts=[Mount("/srv/tls", "/tls")]))
@@ -97,7 +97,7 @@ def test_key_belongs_to_the_first_process_that_listens(spawn, processes, owner):
     for process in processes:
         spawn(*process)
     program = container_program.find(10, {443})
-    assert container_owner.choose("docker", make(), program, RECORDED) == owner
+    assert container_user.choose("docker", make(), program, RECORDED) == owner
 
 
 def test_user_name_is_looked_up_in_the_container_and_mapped(spawn, tmp_path, monkeypatch):
@@ -106,13 +106,13 @@ def test_user_name_is_looked_up_in_the_container_and_mapped(spawn, tmp_path, mon
     with tarfile.open(fileobj=data, mode="w") as archive:
         archive.add(passwd)
     monkeypatch.setattr(containers, "read_archive", lambda *_: data.getvalue())
-    assert container_owner.choose("docker", make(user="forge"), None, Destination()) == "33"
+    assert container_user.choose("docker", make(user="forge"), None, Destination()) == "33"
     spawn(10, 1, "sh", 200_000)
     (tmp_path / "10/uid_map").write_text("0 200000 65536\n")
-    assert container_owner.resolve("docker", make(), "forge") == "200033"
-    assert container_owner.resolve("docker", make(), "33") == "33"
+    assert container_user.resolve("docker", make(), "forge") == "200033"
+    assert container_user.resolve("docker", make(), "33") == "33"
     with pytest.raises(click.UsageError):
-        container_owner.resolve("docker", make(), "unheard-of")
+        container_user.resolve("docker", make(), "unheard-of")
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ def test_server_in_use_gets_only_the_certificate_settings(instruct, program, sit
 def test_port_that_listens_on_one_address_gets_no_sample_and_is_probed_there(instruct, bound):
     bound.append(ip_address("127.0.0.9"))
     assert not instruct("haproxy", "").setup
-    options = dict.fromkeys(("place", "owner", "unit", "command", "probes", "label"), "")
+    options = dict.fromkeys(("place", "user", "unit", "command", "probes", "label"), "")
     presets.load("debian")["nginx"].fill_in(options)
     assert options["probes"] == ("tcp://127.0.0.9:443",)
 
@@ -151,7 +151,7 @@ def test_mosquitto_keeps_the_former_directory_only_where_it_is_used(tmp_path, la
     (tmp_path / "deployed").mkdir()
     (tmp_path / "main").write_text(f"keyfile {tmp_path}/configured/key.pem")
     moved = {"former_directory": f"{tmp_path}/{{label}}", "config_file": f"{tmp_path}/main"}
-    options = dict.fromkeys(("place", "owner", "unit", "command", "probes"), "") | {"label": label}
+    options = dict.fromkeys(("place", "user", "unit", "command", "probes"), "") | {"label": label}
     replace(presets.load("debian")["mosquitto"], **moved).fill_in(options)
     assert options["place"] == f"{'/etc/mosquitto/certs' if label == 'new' else tmp_path}/{label}"
 

@@ -175,7 +175,7 @@ def test_new_directory_keeps_the_container_and_its_command(plan, certmesh, home,
     monkeypatch.setattr(container, "fill_in", fill_in := Mock(side_effect=NotFoundError("gone")))
     certmesh(*EDIT, "--to", str(home / "b"))
     options = next(each for each in fill_in.call_args.args if isinstance(each, dict))
-    kept = [options[name] for name in ("container", "command", "owner", "place")]
+    kept = [options[name] for name in ("container", "command", "user", "place")]
     assert (kept, plan.called) == (["docker:ha", ("hup",), "1000", str(home / "b")], False)
 
 
@@ -196,7 +196,7 @@ def lookup(wiki, home, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("line", "owner"),
+    ("line", "user"),
     [
         ("add wiki --container ha", "root"),
         ("add wiki --container ha --user 7:7", "7:7"),
@@ -204,11 +204,11 @@ def lookup(wiki, home, monkeypatch):
         ("edit wiki --unset user", "9:9"),
     ],
 )
-def test_key_leaves_root_only_on_request(lookup, certmesh, monkeypatch, line, owner):
+def test_key_leaves_root_only_on_request(lookup, certmesh, monkeypatch, line, user):
     lookup.return_value = "/x/docker", Container("1", "ha", State("running"))
     monkeypatch.setattr(container_program, "find", lambda *_: Mock(uid=9, gid=9))
     certmesh("--json", "cert", *line.split(), "--", "hup")
-    assert add.apply.call_args.args[2].owner == owner
+    assert add.apply.call_args.args[2].user == user
 
 
 @pytest.mark.parametrize("line", ["add wiki --container ha", "edit wiki"])

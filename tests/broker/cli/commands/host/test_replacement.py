@@ -21,7 +21,7 @@ from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 pytestmark = pytest.mark.long
 PLACE = "/srv/my certs; $(id)"
 WEB = ServiceCertificateConfig(
-    "web", ("upload", "s3cret"), place=PLACE, owner="www-data", unit="nginx", key="rsa2048"
+    "web", ("upload", "s3cret"), place=PLACE, user="www-data", unit="nginx", key="rsa2048"
 )
 SETUP = (
     "host names atlas --add files.home.arpa --yes",
@@ -78,7 +78,7 @@ def test_lone_standby_replaces_the_primary_with_the_printed_commands(make_mesh, 
     mqtt, web, ssh = (shlex.split(line, comments=True) for line in there)
     assert (ssh, mqtt) == (["ssh", "enable", "--allow", "root=admins"], ["cert", "add", "mqtt"])
     options = add.make_context("add", web[2:]).params
-    expected = {"place": PLACE, "owner": "www-data", "reload": ("nginx",), "key": "rsa2048"}
+    expected = {"place": PLACE, "user": "www-data", "reload": ("nginx",), "key": "rsa2048"}
     assert {name: options[name] for name in expected} == expected
     assert ("COMMAND" in advice, "s3cret" in advice) == (True, False)
 

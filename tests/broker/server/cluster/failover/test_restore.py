@@ -444,7 +444,7 @@ def test_restored_node_needs_forced_promotion_when_a_newer_primary_does_not_answ
     assert atlas.broker.ledger.term == 2 + RESTORE_TERM_STEP
     # No member has called yet, but the operator has confirmed that the other primary is gone.
     grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "atlas", "ann")
-    assert atlas.ask(Service.CONSOLE, grant, GuestView).guest.owner == "atlas"
+    assert atlas.ask(Service.CONSOLE, grant, GuestView).guest.host == "atlas"
 
 
 def test_new_passphrase_set_at_restore_unlocks_issuing_and_root_keys(make_mesh: MakeMesh) -> None:

@@ -61,7 +61,7 @@ def test_service_certificate_is_issued_only_to_the_granted_member(
         request_service_certificate(three_node_mesh, "birch")
     assert "certmesh cert grant wiki --to birch" in refused.value.hint
     shown = grant_service_certificate(three_node_mesh, "birch", WIKI)
-    assert (shown.guest.owner, shown.guest.lifetime_s) == ("birch", 30 * 86_400)
+    assert (shown.guest.host, shown.guest.lifetime_s) == ("birch", 30 * 86_400)
     leaf = request_service_certificate(three_node_mesh, "birch")
     assert leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value == "wiki"
     names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -113,7 +113,7 @@ def test_revoking_member_revokes_its_service_certificates(three_node_mesh: InPro
     )
     ledger = three_node_mesh.primary().broker.ledger
     assert len(list_revoked(ledger, 0, "guest")) == 1
-    assert grant_service_certificate(three_node_mesh, "cedar", WIKI).guest.owner == "cedar"
+    assert grant_service_certificate(three_node_mesh, "cedar", WIKI).guest.host == "cedar"
 
 
 def test_conditional_service_certificate_renewal_succeeds_only_after_its_names_change(

@@ -12,11 +12,6 @@ from typing import NoReturn
 
 from broker.common import errors
 from broker.common.display.rejoin_hint import NAME_TAKEN_REASON, says_name_is_taken
-from broker.common.settings.advertised_addresses import (
-    choose_advertised_addresses,
-    split_host_and_port,
-)
-from broker.common.settings.sections import Settings
 from broker.common.units import BACKDATE_S
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -24,10 +19,9 @@ from broker.server.engine.core.logic.write_limits import RateQuota
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import CertificateRow, MemberRow
-from broker.server.rules.policy.names import make_mesh_internal_domain, make_tls_server_name
 from broker.wire.facts import MERGE_REASON_PREFIX, PeerCertificateRejected
 from broker.wire.ids import Service
-from broker.wire.node import Membership, NodeEndpoint
+from broker.wire.node import NodeEndpoint
 from broker.wire.reasons import Reason
 from broker.wire.roster import AuthenticatedPeer
 
@@ -208,48 +202,6 @@ def has_lost_renewal(node: NodeState, host: str) -> bool:
     if member is None or (member.state, member.role) != ("active", "member"):
         return False
     return presence is None or presence.seen_at < at
-
-
-def build_local_endpoint(node: NodeState, domain: str) -> NodeEndpoint:
-    """Return this node's endpoint, from its settings and its current addresses."""
-    return build_endpoint(node.settings, node.host, domain, node.addresses)
-
-
-def get_primary_endpoint(node: NodeState) -> NodeEndpoint | None:
-    """Return the primary's endpoint, which may be this node's own, or None if unknown."""
-    membership = node.membership
-    if membership is None:
-        return None
-    if node.role == "primary":
-        return build_local_endpoint(node, get_mesh_domain(membership))
-    known = node.get_remote_primary_endpoint() or membership.primary
-    return known if known.host != node.host else None  # a stale record of this node itself
-
-
-def get_mesh_domain(membership: Membership) -> str:
-    if "." in membership.host:
-        # A dotted host name is its own server name and does not contain the mesh domain.
-        return make_mesh_internal_domain(membership.mesh_name)
-    return membership.server_name.removeprefix(f"{membership.host}.")
-
-
-def build_endpoint(
-    settings: Settings, host: str, domain: str, detected: tuple[str, ...]
-) -> NodeEndpoint:
-    """Build a node's endpoint from its settings.
-
-    `detected` addresses are used if the node listens on all interfaces and configures no addresses.
-    """
-    listen = settings.listen
-    return NodeEndpoint(
-        host=host,
-        addresses=choose_advertised_addresses(
-            settings.node.addresses, (listen.mesh, listen.enroll), detected
-        ),
-        enroll_port=split_host_and_port(listen.enroll)[1],
-        mesh_port=split_host_and_port(listen.mesh)[1],
-        server_name=make_tls_server_name(host, domain),
-    )
 
 
 def _verify_peer_against_roster(

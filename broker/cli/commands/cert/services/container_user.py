@@ -13,7 +13,7 @@ from broker.common.deploy import commands, containers, units
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import ServiceCertificateConfig
-from broker.common.host.service_files import resolve_owner_to_uid_and_gid
+from broker.common.host.service_files import resolve_user_and_group
 
 _ENTRY = re.compile(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):")
 
@@ -23,7 +23,7 @@ def choose(
 ) -> str:
     """Return the program's user. While none runs, keep the owner, or use the image's user."""
     user = container.config.user
-    earlier = recorded.owner if recorded.container == container.plain_name else ""
+    earlier = recorded.user if recorded.container == container.plain_name else ""
     if program:
         ids = f"{program.uid}:{program.gid}"
         # Another spelling of the same owner would count as a change.
@@ -46,7 +46,7 @@ def is_plain_default(container: Container, owner: str) -> bool:
 def resolve(engine: str, container: Container, owner: str) -> str:
     """Return the value of `--user`, in numbers if only the container knows its names."""
     with contextlib.suppress(LookupError):
-        resolve_owner_to_uid_and_gid(owner)
+        resolve_user_and_group(owner)
         return owner
     try:
         return _translate(engine, container, owner)
@@ -61,7 +61,7 @@ def describe_doubt(
     ctx: CLIContext, config: ServiceCertificateConfig, program: Process | None
 ) -> str:
     """Return why the program may be unable to read its key, or ""."""
-    uid, _ = resolve_owner_to_uid_and_gid(config.owner)
+    uid, _ = resolve_user_and_group(config.user)
     edit = ctx.format_command(f"cert edit {config.label}")
     if config.group_readable:
         return ""
