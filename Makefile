@@ -8,8 +8,8 @@
 #   SEEDS             number of seeds (2000) for `make revocation`
 #   SEEDS, FAULTS     number of seeds (500) and options for `make faults`
 #   MINUTES           time limit for `make faults` (0: none) and `make fuzz`
-#   JOBS              number of test processes (1 to 3, depending on the suite)
-#   HEAP_PYTHON       Python version (3.13) for `make test-heap`
+#   JOBS              number of test processes (1 to 4, depending on the suite)
+#   HEAP_PYTHON       Python version (3.13) on which `make test-nodes` tests heap sharing
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
 #   ARCH              amd64 or arm64 (this machine's) for `make deb`, `make rpm` and `make tar`
 #   REVISION          package revision (1); raise it to rebuild a version with newer components
@@ -41,9 +41,10 @@ PYTEST = $(BIN)/pytest -q --dist loadfile --no-loadscope-reorder -n $(JOBS) --ma
     --durations 5 --junitxml build/tests/$@.xml
 # Root can run every test, so there a skip means that something is missing.
 NO_SKIPS := $(if $(filter 0,$(shell id -u)),--forbid-skips)
-# The gate runs the last two, so the others are more likely to find something.
-SUITES := network containers recovery replacement processes commands heap interop packaging platforms applications health seasons soak extended cli long journeys
-PLAIN_SUITES := $(filter-out heap containers,$(SUITES))
+GATE_SLOW := $(addprefix tests/broker/server/,cluster/failover cluster/replication monitoring/health \
+    monitoring/status monitoring/notifications holders/roster holders/renewal holders/enrollment holders/guests \
+    holders/access holders/revocation_publishing) $(addprefix tests/workers/,renewal gateway enroll) \
+    tests/models/revocation tests/system/rights
 
 export PYTHON
 .NOTPARALLEL:
@@ -85,44 +86,54 @@ up: $(RUNTIME) ## create and start a CA in ./.node (or NODE=DIR)
 # Many containers set this variable, which makes every test process recompile its modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: test quick smoke
-test: quick smoke ## test every subsystem, with killed processes and a failover (about 6 minutes)
-quick: ## run the part of `make test` that starts no nodes
-quick smoke: $(DEV)
-	@$(PYTEST) --suite $@ $(STRICT)
+.PHONY: test test-quick
+test: test-quick ## run the quick suite: every subsystem, with killed processes and a failover
+test-quick: $(DEV)
+	@$(PYTEST) --suite quick $(STRICT)
+
+.PHONY: test-slow test-nodes test-packaged
+test-slow: part-slow ## run the slower tests that start no nodes
+test-nodes: part-nodes part-lab part-heap ## test real nodes: faults, networks, servers and clients (needs root)
+test-packaged: part-packaged part-containers ## test the packages under systemd, and the image (needs root)
 
 .PHONY: test-all
-test-all: $(DEV) ## run lint and every suite (`make test-SUITE` runs one; see docs/contributing/development.md)
+test-all: $(DEV) ## run lint, the four suites and dist-check
 	@test -z "$(NO_SKIPS)" -o -e .services || { echo "The test programs are missing. Run: .ci/install all" >&2; exit 69; }
-	@STRICT=$(NO_SKIPS) bash contrib/stages.sh $(SUITES:%=test-%) test lint
+	@STRICT=$(NO_SKIPS) bash contrib/stages.sh lint test test-packaged test-nodes test-slow $(if $(NO_SKIPS),dist-check)
 	@test -n "$(NO_SKIPS)" || echo "This run is incomplete, because the tests that need root were skipped."
 
-.PHONY: $(PLAIN_SUITES:%=test-%)
-$(PLAIN_SUITES:%=test-%): test-%: $(DEV)
+.PHONY: part-slow part-nodes part-lab part-packaged
+part-slow part-nodes part-lab part-packaged: part-%: $(DEV)
 	$(PYTEST) --suite $* $(NO_SKIPS)
 
+# These tests mostly wait, so more processes than cores are needed to keep the cores busy.
+part-nodes part-packaged: JOBS = 4
 # These meshes fail over within seconds, so they need the machine to themselves.
-test-network: JOBS = 1
-# This suite is a single test.
-test-seasons: JOBS = 1
+part-lab: JOBS = 1
 # Each process collects all tests, so a third one would slow these down on two cores.
-quick smoke lint-project: JOBS = 2
-test-platforms: JOBS = 2
+test-quick lint-project: JOBS = 2
 
-.PHONY: test-heap
-test-heap:
+.PHONY: part-heap
+part-heap:
 	@sh contrib/python.sh $(HEAP_PYTHON) .venv-$(HEAP_PYTHON)
 	$(PYTEST:$(BIN)/%=.venv-$(HEAP_PYTHON)/bin/%) --suite heap $(NO_SKIPS)
 
 # Only root can build the image. For other users, pytest lists the tests as skipped.
-.PHONY: test-containers containers
-containers: test-containers
-test-containers: $(DEV)
+.PHONY: part-containers containers
+containers: part-containers
+part-containers: $(DEV)
 	$(if $(NO_SKIPS),sh contrib/container/test.sh,$(PYTEST)) --suite containers $(NO_SKIPS)
 
+# The tests of the other suites that the gate has time for.
+.PHONY: gate-journeys gate-slow
+gate-journeys: $(DEV)
+	$(PYTEST) -m journey tests/system $(NO_SKIPS)
+gate-slow: $(DEV)
+	$(PYTEST) --suite slow -m "not soak" $(GATE_SLOW) $(NO_SKIPS)
+
 # Run the tests that the user of `make debian` could not.
-.PHONY: test-skipped
-test-skipped: $(DEV)
+.PHONY: gate-skipped
+gate-skipped: $(DEV)
 	test -s build/tests/skipped
 	$(PYTEST) @build/tests/skipped $(NO_SKIPS)
 
@@ -141,7 +152,7 @@ lint-project: $(DEV)
 	$(PYTEST) --suite project $(STRICT)
 
 .PHONY: check
-check: lint quick ## run lint and `make quick`
+check: lint test ## run lint and `make test`
 
 .PHONY: debian
 debian: ## run `make test` as a new user in a minimal Debian SUITE (needs root and debootstrap)

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Prepares a root file system for `make test-platforms` in the cache (contrib/cache.sh), and prints its path.
+# Prepares a root file system for the tests of the platforms in the cache (contrib/cache.sh), and prints its path.
 # Debian 12 also gets the packages for an offline upgrade to Debian 13, and Debian 13 gets rpm.
 # "arm64" is not a system: it has qemu-user and the C libraries that the arm64 build needs.
 # Usage: sh contrib/platforms.sh bullseye|bookworm|trixie|arm64

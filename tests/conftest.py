@@ -23,7 +23,7 @@ from broker.common.runtime.logs import setup_logs
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import parse_settings
 from broker.common.settings.sections import Settings
-from tests.support import environment, node_logs
+from tests.support import environment, node_logs, shared_files
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_mesh import InProcessMesh, install_fake_clock
 from tests.support.open_ledgers import close_registered_ledgers_on_exit
@@ -50,6 +50,7 @@ hypothesis.settings.load_profile("untimed")
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     environment.clean()
+    shared_files.ensure_directory()
     if SEED:
         config.option.hypothesis_seed = SEED
     # A background shell job ignores SIGINT, and child processes would inherit that.

@@ -29,7 +29,7 @@ def run_pytest(directory, source, *options, **variables):
 
 
 def test_every_suite_collects_the_files_of_its_tests():
-    markers = ("long", "mesh", "faults", "smoke", "journey", "soak")
+    markers = ("long", "mesh", "faults", "smoke", "soak")
     for file in ROOT.glob("tests/**/test_*.py"):
         path = str(file.relative_to(ROOT))
         for chosen in itertools.product((False, True), repeat=len(markers)):
@@ -40,7 +40,7 @@ def test_every_suite_collects_the_files_of_its_tests():
 
 def test_files_that_run_first_exist():
     names = {file.stem.removeprefix("test_") for file in ROOT.glob("tests/**/test_*.py")}
-    assert set().union(*suites.FIRST.values()) <= names
+    assert set(suites.FIRST) <= names
 
 
 def test_make_test_all_runs_every_suite():

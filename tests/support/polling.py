@@ -20,7 +20,7 @@ FOREVER_S = 3600
 """Longer than any test may run. To show that code does not wait for a timer, set it to this."""
 FOREVER_MS = FOREVER_S * 1000
 POLL_S = 0.01
-POLL_S_MAX = 0.5
+POLL_S_MAX = 2.0
 """The longest poll interval. Expensive probes back off so as not to starve the code under test."""
 
 

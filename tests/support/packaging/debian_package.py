@@ -1,12 +1,9 @@
 """Build the Debian package and install it in a systemd container, where this machine can."""
 
-import atexit
-import functools
 import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -14,6 +11,7 @@ import pytest
 from contrib.packages import formats, targets, tree
 from tests.support.environment import ORIGINAL
 from tests.support.packaging.systemd_container import SystemdContainer, first_missing_tool
+from tests.support.shared_files import make_once
 
 needs_debian_host = [
     pytest.mark.mesh,
@@ -26,27 +24,46 @@ needs_debian_host = [
 ]
 """The `pytestmark` of a module that installs the package."""
 POLKIT = Path("/usr/lib/polkit-1/polkitd")
+LAST_RELEASE = "4bd7888"
+_BUILD_RELEASE = """
+from tests.support.packaging.debian_package import build_package
+open("release.deb", "wb").write(build_package("0.5.0"))
+"""
 
 
-@functools.cache
 def lay_out_package(target: targets.Target) -> Path:
-    """Return the package's files. Each test process compiles them only once."""
-    directory = tempfile.mkdtemp()
-    atexit.register(shutil.rmtree, directory)
-    # The first build on a machine downloads Python, which needs the proxy and trust settings.
-    download = (sys.executable, "-m", "contrib.packages.runtime", target.name)
-    subprocess.run(download, check=True, cwd=targets.CHECKOUT, env=ORIGINAL)
-    tree.lay_out(Path(directory, "tree"), target)
-    return Path(directory, "tree")
+    """Return the package's files, which the caller must not change."""
+
+    def lay_out(directory: Path) -> None:
+        # The first build on a machine downloads Python, which needs the proxy and trust settings.
+        download = (sys.executable, "-m", "contrib.packages.runtime", target.name)
+        subprocess.run(download, check=True, cwd=targets.CHECKOUT, env=ORIGINAL)
+        tree.lay_out(directory / "tree", target)
+
+    return make_once(f"files-{target.name}", lay_out) / "tree"
 
 
-@functools.cache
 def build_package(release: str = "1.0.0") -> bytes:
     """Return certmesh's Debian package, uncompressed."""
     target = targets.find_native()
-    with tempfile.TemporaryDirectory() as out:
-        files = lay_out_package(target)
-        return formats.pack_deb(files, target, release, Path(out), compress=False).read_bytes()
+
+    def pack(directory: Path) -> None:
+        formats.pack_deb(lay_out_package(target), target, release, directory, compress=False)
+
+    (file,) = make_once(f"package-{release}", pack).glob("*.deb")
+    return file.read_bytes()
+
+
+def build_last_release() -> bytes:
+    """Return the Debian package of the last release, as its own tests built it."""
+
+    def build(directory: Path) -> None:
+        archive = subprocess.check_output(("git", "archive", LAST_RELEASE), cwd=targets.CHECKOUT)
+        subprocess.run(("tar", "-x"), input=archive, cwd=directory, check=True)
+        command = (sys.executable, "-c", _BUILD_RELEASE)
+        subprocess.run(command, cwd=directory, env=ORIGINAL, check=True)
+
+    return (make_once("last-release", build) / "release.deb").read_bytes()
 
 
 def install_certmesh(host: SystemdContainer, package: bytes = b"") -> None:

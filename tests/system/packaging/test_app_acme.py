@@ -96,7 +96,8 @@ def wait_for_sites(home: Home, host: str, sites: dict[str, str]) -> None:
     def check() -> bool:
         for url, text in sites.items():
             arguments = (str(home.directory / "roots.pem"), home.addresses[host], url)
-            assert text in home.lan.run_on_laptop(FETCH, *arguments).stdout, url
+            answer = home.lan.run_on_laptop(FETCH, *arguments).stdout
+            assert text in answer, (url, home.sh(host, f"journalctl -o cat -n 30 -u {host}"))
         return True
 
     eventually(check, within_s=60)

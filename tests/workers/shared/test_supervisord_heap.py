@@ -1,4 +1,4 @@
-"""Tests that a child shares the prepared heap. `make test-heap` runs them on Python 3.13."""
+"""Tests that a child shares the prepared heap. `make test-nodes` runs them on Python 3.13."""
 
 import json
 import os

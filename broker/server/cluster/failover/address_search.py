@@ -134,7 +134,7 @@ def list_mdns_primaries(
         return ()
     _, mesh_port = split_host_and_port(failover.settings.listen.mesh)
     announced = {mdns_name.get_advertised_host(hint): hint for hint in _list_announced(failover)}
-    endpoints = [
+    found = [
         NodeEndpoint(
             host,
             hint.addresses,
@@ -145,7 +145,7 @@ def list_mdns_primaries(
         for host, hint in announced.items()
         if host and host not in excluded
     ]
-    return _sample(failover, endpoints, ANNOUNCED_PRIMARIES_MAX)
+    return _sample(failover, found, ANNOUNCED_PRIMARIES_MAX)
 
 
 def _is_primary_silent(failover: FailoverState, now_ms: Millis) -> bool:

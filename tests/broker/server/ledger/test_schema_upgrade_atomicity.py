@@ -29,7 +29,7 @@ from tests.support.ledger.old_schema_versions import (
 
 PRESERVED_TABLES = ("journal", "head", "local", "requests", "presence")
 KILLS = 25
-SCHEMA_DIGEST = "4a082606b15e4d24"
+SCHEMA_DIGEST = "648721e8c3d9ba54"
 """The SHA-256 prefix of the current version's schema statements."""
 
 
