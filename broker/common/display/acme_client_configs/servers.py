@@ -49,6 +49,8 @@ END
   exit 1
 fi
 {copy_root}
+# a running Caddy takes five seconds to notice a change in /etc/hosts
+[ $(($(date +%s) - $(date -r /etc/hosts +%s))) -gt 5 ] || sleep 5
 port=$(members https_port | grep -o '^[0-9]*') || port=443
 {shell.UNDO_FUNCTIONS}
 advise() {{
