@@ -22,9 +22,9 @@ FETCH = """curl -s --noproxy '*' --max-time 10 -o /dev/null -w '%{http_code}' --
 class Home:
     """The machines of a LAN, and devices that trust only the first root."""
 
-    def __init__(self, directory, stack):
+    def __init__(self, directory, stack, package=b""):
         (directory / "hosts").write_text("127.0.0.1 localhost\n")
-        self.directory, self._stack = directory, stack
+        self.directory, self._stack, self._package = directory, stack, package
         self.lan = stack.enter_context(open_lan(directory / "hosts"))
         self.hosts, self.addresses, self._network, self._machines = {}, {}, NETWORK, 0
 
@@ -47,7 +47,7 @@ class Home:
         install_debian_packages(host, *packages)
         if "caddy" in packages:
             host.check_output("tee", "/etc/caddy/Caddyfile", given=CADDYFILE)
-        install_certmesh(host)
+        install_certmesh(host, self._package)
 
     def switch_on(self, name):
         assert self.hosts[name].boot()
