@@ -110,8 +110,8 @@ part-slow part-nodes part-lab part-packaged: part-%: $(DEV)
 part-nodes part-packaged: JOBS = 4
 # These meshes fail over within seconds, so they need the machine to themselves.
 part-lab: JOBS = 1
-# Each process collects all tests, so a third one would slow these down on two cores.
-test-quick lint-project: JOBS = 2
+# Each process collects all tests, so a third one would slow this down on two cores.
+lint-project: JOBS = 2
 
 .PHONY: part-heap
 part-heap:

@@ -61,6 +61,7 @@ def is_revoking(route):
     )
 
 
+@pytest.mark.long
 def test_no_route_ignores_a_field_that_reads_like_dry_run(real_mesh):
     for route in list_routes(real_mesh):
         path = re.sub(r"\{\w+\}", "ab", route.path)

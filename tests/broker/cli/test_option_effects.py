@@ -124,6 +124,7 @@ def test_guest_invite_adds_a_probe(console: FakeConsole, certmesh: Certmesh) -> 
     assert get_last_body(console, f"{GUEST}/probes")["add"] == ["tcp://printer.home.arpa:443"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("patient_api_client")
 def test_guest_probe_stops_waiting_at_the_timeout(console: FakeConsole, certmesh: Certmesh) -> None:
     view = replace(PRINTER_VIEW, probes=(GuestProbe("tcp://printer:443", "served", pending=True),))
@@ -172,6 +173,7 @@ def test_cert_renew_waits_for_the_new_serial(console: FakeConsole, certmesh: Cer
     assert certmesh("cert", "renew", "--wait", "--json").body["after"] == "ff"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("patient_api_client")
 def test_cert_add_stores_probe_options(
     console: FakeConsole, paths: Paths, certmesh: Certmesh
@@ -189,6 +191,7 @@ def test_cert_add_stores_probe_options(
     assert json.loads(file.read_bytes())["probes"] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("flag", "expected"), [("--crl-reload", True), ("--no-crl-reload", False)])
 @pytest.mark.usefixtures("patient_api_client")
 def test_cert_add_stores_and_requests_its_options(

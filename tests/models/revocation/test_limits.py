@@ -88,6 +88,7 @@ def test_full_key_list_refuses_on_every_path_but_a_label_or_ca_can_be_revoked(
     assert set(get_trust(mesh["cedar"]).users.keys) > set(full)
 
 
+@pytest.mark.long
 def test_merge_that_overfills_a_list_is_reported_and_readmits_nobody(mesh: InProcessMesh) -> None:
     atlas, birch, cedar = mesh["atlas"], mesh["birch"], mesh["cedar"]
     revoke_keys(atlas, range(1))

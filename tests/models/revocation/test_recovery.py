@@ -83,6 +83,7 @@ def list_warnings(cluster: Cluster) -> tuple[str, ...]:
     return cluster.primary().ask(Service.CONSOLE, GetStatus(), StatusView).warnings
 
 
+@pytest.mark.long
 def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Cluster) -> None:
     """The rollback appears in the status, in the operator's review list and in a notification.
 
@@ -142,6 +143,7 @@ def test_long_recovery_is_journaled_in_steps_and_the_crl_stays_complete(
     assert len(list_reviews(cluster)) == 1
 
 
+@pytest.mark.long
 def test_restored_primary_recovers_a_revocation_from_one_timer_member_sync(
     cluster: Cluster,
 ) -> None:

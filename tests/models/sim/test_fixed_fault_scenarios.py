@@ -40,6 +40,7 @@ def cut_link_in_both_directions(world: World, one: str, other: str) -> None:
     world.net.adjust_link_cut(b, a, 1)
 
 
+@pytest.mark.long
 def test_mesh_without_faults_keeps_its_primary() -> None:
     world = make_stable_simulated_mesh()
     advance_time(world, 3_600_000)

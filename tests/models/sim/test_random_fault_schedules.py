@@ -40,6 +40,7 @@ def test_primary_that_resumes_writing_has_time_to_reach_its_rival_through_a_memb
     assert run_seed_block("", range(3492, 3493)).violations == []
 
 
+@pytest.mark.long
 def test_same_seed_gives_same_result() -> None:
     first_run, second_run = run_seed_block("", range(7, 12)), run_seed_block("", range(7, 12))
     assert (first_run.double_ms, first_run.virtual_ms) == (

@@ -51,6 +51,7 @@ def connect(files, port, name, client):
     return fetch_response(f"tcp://127.0.0.1:{port}", name, (file, file))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", ["TLSv1.2", "TLSv1.3"])
 def test_each_nginx_site_gets_its_own_result(files, version):
     port, config, log = reserve_ports(1), files / "nginx.conf", files / "log"

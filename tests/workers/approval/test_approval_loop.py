@@ -480,6 +480,7 @@ def test_decider_option_overrides_settings_and_changes_the_worker_instance_name(
     assert ready.instance == f"approval-queue-{process.pid}"
 
 
+@pytest.mark.long
 def test_unknown_decider_option_exits_with_usage_error(approval_harness: ApprovalHarness) -> None:
     process = start_worker_process("workers.approval", approval_harness.paths, "--decider", "allow")
     output, _ = process.communicate(timeout=20)

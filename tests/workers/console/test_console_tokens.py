@@ -468,6 +468,7 @@ def fill_path_parameters(path: str) -> str:
     return path
 
 
+@pytest.mark.long
 def test_every_non_public_route_rejects_unauthenticated_clients(
     dashboard_harness: DashboardHarness, settings: Settings
 ) -> None:

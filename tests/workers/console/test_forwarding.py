@@ -490,6 +490,7 @@ def test_forwardable_request_is_encoded_the_same_after_decoding(kind: type[Reque
     assert codec.encode_forwarded(decoded) == envelope
 
 
+@pytest.mark.long
 def test_forwarded_change_has_a_warning_until_the_standby_stores_it(mesh: InProcessMesh) -> None:
     console = Console(mesh, "birch")
     console.relay.after = lambda: mesh.partition("atlas", "birch")

@@ -635,6 +635,7 @@ def test_reusable_invite_is_not_sent_by_a_host_outside_its_pattern(
     assert not fake_primary.received
 
 
+@pytest.mark.long
 def test_reusable_invite_tries_the_standbys_and_outwaits_a_caretaker(
     join_runner: JoinRunner, fake_primary: FakeNode, ca: SmallCA
 ) -> None:
@@ -658,6 +659,7 @@ def test_reusable_invite_tries_the_standbys_and_outwaits_a_caretaker(
     assert [line["kind"] for line in join_runner.lines] == ["fingerprint", "retrying", "joined"]
 
 
+@pytest.mark.long
 def test_single_use_invite_waits_for_the_clock(join_runner, fake_primary, ca, monkeypatch):
     def set_clock() -> bool:
         patch.undo()

@@ -61,6 +61,7 @@ def connect_member(
     return client
 
 
+@pytest.mark.long
 def test_members_do_not_use_the_room_of_strangers_or_lose_theirs_to_them(
     harness: GatewayHarness, stack: contextlib.ExitStack
 ) -> None:
@@ -91,6 +92,7 @@ def test_limit_per_address_includes_authenticated_connections(
     assert stack.enter_context(connect(harness, 1)).recv(1) == b""
 
 
+@pytest.mark.long
 def test_gateway_reports_a_nearly_full_port_while_it_still_admits_members(
     harness: GatewayHarness, stack: contextlib.ExitStack
 ) -> None:

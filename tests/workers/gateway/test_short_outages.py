@@ -82,6 +82,7 @@ def test_first_node_holds_an_ocsp_request_while_the_refusal_may_pass(atlas):
         assert asyncio.run(get_reason(query, "recovering")) == "recovering"
 
 
+@pytest.mark.long
 def test_check_waits_for_its_first_crl(atlas):
     headers = {"X-Client-Cert": encode_header("caddy", issue(atlas.broker, "phone").leaf)}
 

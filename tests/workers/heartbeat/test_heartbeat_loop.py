@@ -486,6 +486,7 @@ def test_reply_from_another_address_is_reported_only_if_the_key_holder_sent_it(
     assert (report.host, report.elsewhere) == ("node-a", True)
 
 
+@pytest.mark.long
 def test_heartbeats_continue_while_a_backup_download_stalls(
     heartbeat_loop: HeartbeatLoop,
     worker_context: WorkerContext,

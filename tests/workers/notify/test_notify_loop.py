@@ -316,6 +316,7 @@ def _make_empty_response(status: int = 204) -> CannedResponse:
     return CannedResponse(b"", status)
 
 
+@pytest.mark.long
 def test_burst_is_spaced_out_and_a_refusal_is_reported(paths: Paths) -> None:
     arrivals_ms = []
 

@@ -119,6 +119,7 @@ def test_webhook_fails_on_non_2xx_status_and_follows_no_redirect(paths: Paths, s
         assert other.visits == []
 
 
+@pytest.mark.long
 def test_webhook_retry_after_is_parsed_and_capped_at_one_hour(paths: Paths) -> None:
     for text, wait_ms in (("7", 7_000), ("86400", 3_600_000), ("soon", 0), ("-5", 0)):
         page = CannedResponse(b"", 429, {"Retry-After": text})

@@ -112,6 +112,7 @@ class Service:
             self.run(self.state)
 
 
+@pytest.mark.long
 def test_no_recovery_without_a_passing_probe(monkeypatch):
     reactions, count = ("serve", "ignore", "foreign", "hang", "crash", "exit", "stop"), 0
     for seed in SEEDS:
@@ -129,6 +130,7 @@ def test_no_recovery_without_a_passing_probe(monkeypatch):
     assert count
 
 
+@pytest.mark.long
 def test_restarts_are_bounded_but_resume_before_expiry(monkeypatch):
     for seed in SEEDS:
         service = Service(seed, monkeypatch, ("ignore", "foreign", "hang", "crash", "exit"))

@@ -91,6 +91,7 @@ def test_hook_runs_without_pidfd(missing_from: str, monkeypatch: pytest.MonkeyPa
     assert (result.exit, result.timed_out) == (7, False)
 
 
+@pytest.mark.long
 def test_hook_timeout_kills_the_hook_and_all_its_children(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

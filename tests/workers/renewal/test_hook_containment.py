@@ -64,6 +64,7 @@ def write_daemonizing_hook_script(directory: Path, ending: str) -> tuple[str, Pa
     return write_executable_shell_script(directory, start + start + wait + ending), pids
 
 
+@pytest.mark.long
 def test_hook_timeout_kills_double_forked_daemons(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -195,6 +195,7 @@ def test_certbot_deploy_hook_runs_unmodified(
         assert copied.read_bytes() == (store.live_symlink_path / file).read_bytes()
 
 
+@pytest.mark.long
 def test_hook_dry_run_reports_the_environment_that_the_hook_received(paths: Paths) -> None:
     command = ["/bin/sh", "-c", "env | sort"]
     append_hooks_to_settings_file(

@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from broker.common.deploy.service import ServiceCertificateConfig
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import SmallCA
@@ -30,6 +32,7 @@ def test_users_of_a_mail_port_share_four_connections_an_hour():
     assert sum(counts) <= 4 * 24 + 6  # the first turns do not wait
 
 
+@pytest.mark.long
 def test_ten_services_on_a_web_port_never_wait():
     shares = {PortBudgetShare("tcp://127.0.0.1:4443"): 2 for _ in range(10)}
     assert count_daily_connections(shares) == [2 * 24 * 90] * 10

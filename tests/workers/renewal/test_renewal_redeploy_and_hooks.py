@@ -210,6 +210,7 @@ def test_dry_run_of_an_unknown_hook_fails_with_its_name(
     assert "no hook named copy" in result.detail
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("certificate_store")
 @pytest.mark.parametrize("is_forced", [True, False])
 def test_futile_retries_pause_until_forced_or_near_expiry(paths, ca, monkeypatch, is_forced):

@@ -345,6 +345,7 @@ def printer(
         yield device
 
 
+@pytest.mark.long
 def test_deployment_state_becomes_served_once_a_slowly_restarting_device_is_back(
     clock: FakeClock, harness: ServiceCertHarness, printer: TLSDevice, home: Path
 ) -> None:

@@ -59,6 +59,7 @@ def host(clock, paths, settings, monkeypatch):
     return host
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_timer", [False, True])
 def test_ten_closed_ports_are_reported_within_a_minute(clock, host, monkeypatch, is_timer):
     monkeypatch.setattr(manager, "has_once_flag", lambda: is_timer)
@@ -69,6 +70,7 @@ def test_ten_closed_ports_are_reported_within_a_minute(clock, host, monkeypatch,
     assert boottime_ms() - stopped_ms < 60_000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_timer", [False, True])
 def test_short_restarts_are_never_reported(clock, host, monkeypatch, is_timer):
     monkeypatch.setattr(manager, "has_once_flag", lambda: is_timer)

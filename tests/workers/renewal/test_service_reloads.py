@@ -325,6 +325,7 @@ def test_service_that_waits_after_a_rejoin_gets_each_crl_or_says_that_it_does_no
     assert harness.add(unit="app", place=place, created=place, command=command, renew=True) == ""
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("systemd")
 def test_service_that_waits_after_a_rejoin_fails_if_it_does_not_load_the_crl(
     clock, harness, paths, home, monkeypatch

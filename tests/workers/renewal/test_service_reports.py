@@ -76,6 +76,7 @@ def test_deleted_copies_are_restored_but_a_new_neighbor_causes_no_reload(clock, 
     assert (tls / "key.pem").read_bytes() == (harness.live / "key.pem").read_bytes()
 
 
+@pytest.mark.long
 def test_port_is_checked_between_renewals_and_an_idle_check_writes_nothing(clock, harness, home):
     with TLSDevice("tls12-rsa") as device:
         options = {"key": "rsa2048", "probes": (device.target,), "probe_wait_ms": 0}
@@ -193,6 +194,7 @@ def test_failure_is_reported_while_the_disk_is_full_and_saved_later(clock, harne
     assert harness.renew_due_and_get_error() == harness.report.detail != ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["fullchain.pem", "keystore.p12"])
 @pytest.mark.parametrize("is_hidden", [False, True])
 def test_copy_that_was_overwritten_in_place_is_restored(

@@ -77,6 +77,7 @@ def app(paths, settings, monkeypatch):
         yield app
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("new_process", [False, True])
 def test_wrong_certificate_causes_one_restart_and_no_recovery(app, new_process):
     app.serial = "ff"

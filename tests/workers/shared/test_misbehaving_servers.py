@@ -87,7 +87,7 @@ def send_and_reset(wire: ssl.SSLSocket, _end: threading.Event) -> None:
     wire.shutdown = lambda _how: None  # type: ignore[assignment]  # a shutdown would send FIN, not RST
 
 
-BOMB = gzip.compress(b" " * 256 * 1024 * 1024, 1)
+BOMB = gzip.compress(b" " * 1024 * 1024, 1) * 256
 MODES: dict[str, Send] = {
     "hung": send_and_hang(),
     "closed at once": send_and_close(),

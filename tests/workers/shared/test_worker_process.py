@@ -67,6 +67,7 @@ def test_worker_sends_goodbye_and_exits_0_on_sigterm(paths: Paths) -> None:
     assert {line["worker"] for line in lines} == {"heartbeat-7"}
 
 
+@pytest.mark.long
 def test_manually_started_worker_gets_its_own_instance_name(paths: Paths) -> None:
     """Otherwise the broker would take it for a restart of the supervised worker."""
     with StubBroker(paths) as broker:

@@ -288,6 +288,7 @@ def test_new_key_holder_adds_the_missing_supervisord_programs_from_its_config() 
     assert plan_supervisord_group_changes(KEY_HOLDER, both, keyless=False) == ProcessGroupChanges()
 
 
+@pytest.mark.long
 def test_on_demand_program_is_started_when_needed_and_removed_afterward() -> None:
     def plan(row: ProcessInfo, **needs: tuple[str, ...]) -> ProcessGroupChanges:
         return plan_supervisord_group_changes((*MEMBER, row), (), keyless=True, **needs)

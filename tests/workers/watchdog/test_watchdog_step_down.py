@@ -107,6 +107,7 @@ def test_step_down_is_sent_once_when_supervisord_stops(
     assert stub_broker.received_requests(StepDown) == [StepDown(operator="pool stop", closing=True)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("refusal", [NotPrimaryError("a member"), ConflictError("nobody is ready")])
 def test_rejected_step_down_is_not_retried_and_the_watchdog_continues(
     watchdog_harness: WatchdogHarness, stub_broker: StubBroker, refusal: Exception

@@ -9,6 +9,7 @@ from tests.support.mesh.ssh_helpers import make_ssh_public_key
 pytestmark = pytest.mark.usefixtures("real_broker")
 
 
+@pytest.mark.long
 def test_every_creating_command_takes_an_owner(certmesh, tmp_path):
     (key := tmp_path / "id.pub").write_text(make_ssh_public_key())
     (csr := tmp_path / "badge.csr").write_bytes(build_csr(generate_key("p256"), "badge"))

@@ -123,6 +123,7 @@ def test_leave_removes_the_root_helper_and_names_the_copies_that_stay(
     assert list((tmp_path / "root").rglob(f"{helper.name}*")) == []
 
 
+@pytest.mark.long
 def test_leave_notifies_ca_deletes_keys_and_archives_state(
     member_node_paths: Paths, fake_primary: FakeNode, certmesh: Certmesh
 ) -> None:
@@ -393,6 +394,7 @@ def test_question_names_the_services_that_it_revokes(
     assert "revokes the certificates of these services: wiki." in ask.call_args.args[1]
 
 
+@pytest.mark.long
 def test_leave_archives_and_names_the_copy_of_an_unreachable_ca(
     member_node_paths: Paths, certmesh: Certmesh, ca: SmallCA
 ) -> None:

@@ -78,6 +78,7 @@ def test_ownership_is_unchanged_without_users_settings(home: Path) -> None:
     assert "user=" not in render_supervisord_conf(settings)
 
 
+@pytest.mark.long
 @AS_ROOT
 def test_only_broker_user_can_read_ledger_and_ca_keys(home: Path) -> None:
     """The shared group can read certificates, settings and membership (covers guarantee P3)."""
@@ -97,6 +98,7 @@ def test_only_broker_user_can_read_ledger_and_ca_keys(home: Path) -> None:
     )
 
 
+@pytest.mark.long
 @AS_ROOT
 @pytest.mark.parametrize("host", ["cedar", "../cedar", "."])
 def test_certificate_directory_is_created_for_renewal_user(home: Path, host: str) -> None:
@@ -126,6 +128,7 @@ def test_apply_file_ownership_is_idempotent(home: Path) -> None:
     assert {path: _read_file_owner_and_mode(path) for path in home.rglob("*")} == before
 
 
+@pytest.mark.long
 @AS_ROOT
 def test_ownership_change_does_not_follow_symlinks_or_hard_links(home: Path) -> None:
     """A compromised broker could leave links to root's files."""
@@ -174,6 +177,7 @@ def test_symlinked_certs_directory_cannot_redirect_chown_to_system_directory(hom
     assert _read_file_owner_and_mode(home / "elsewhere" / "usr") == ("root", 0o755)
 
 
+@pytest.mark.long
 @AS_ROOT
 @pytest.mark.parametrize("other", ["", "photo.jpg"])
 def test_backup_directory_is_chowned_to_broker_user_only_if_it_holds_only_backups(

@@ -100,6 +100,7 @@ def test_conf_without_generated_marker_is_not_overwritten(paths: Paths) -> None:
     assert paths.supervisord.read_text() == own
 
 
+@pytest.mark.long
 def test_up_command_applies_conf_written_by_interrupted_command(
     member_home: Paths, certmesh: Certmesh
 ) -> None:

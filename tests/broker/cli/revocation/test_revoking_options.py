@@ -280,6 +280,7 @@ def test_cert_remove_refuses_a_wait_that_cannot_succeed(make_mesh, certmesh, wik
     assert wiki.config_file.exists()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("real_broker")
 def test_wait_asks_again_until_a_host_catches_up(certmesh, monkeypatch):
     certmesh("token", "create", "ci", "--yes")

@@ -25,6 +25,7 @@ def complete_both_ways(shell: str, line: str, monkeypatch: pytest.MonkeyPatch) -
     return complete_from_table(f"{shell}_complete", line, cursor), from_click
 
 
+@pytest.mark.long
 def test_completion_table_is_current() -> None:
     assert Path(TABLE).read_text() == render_completion_table(), "run `make generate`"
 

@@ -65,6 +65,7 @@ def test_bash_completes_file_names_where_certmesh_offers_nothing(certmesh: Certm
     assert "-o default" in subprocess.check_output(["bash"], input=script, text=True)
 
 
+@pytest.mark.long
 def test_every_command_has_man_page_with_only_known_macros() -> None:
     """In roff, a line that starts with a dot is a macro, and unknown macros are dropped."""
     found = render_man_pages()

@@ -95,6 +95,7 @@ def test_tables_of_guessed_commands_and_commands_tolerating_bad_settings_match_t
         assert not isinstance(find_command(path.split())[0], click.Group), path
 
 
+@pytest.mark.long
 def test_examples_fit_a_terminal_and_can_be_pasted(certmesh: Certmesh) -> None:
     for path, examples in EXAMPLES.items():
         shown = re.split(r"Examples?:\n", certmesh(*path.split(), "--help").out)[1].split("\n\n")[0]

@@ -26,6 +26,7 @@ def fail_first_requests(console: FakeConsole, times: int) -> None:
     console.answer("GET", "/v1/node", node())
 
 
+@pytest.mark.long
 def test_command_retries_until_primary_is_elected(console: FakeConsole, certmesh: Certmesh) -> None:
     fail_first_requests(console, 2)
     assert certmesh("ca", "show").status == Exit.OK

@@ -50,6 +50,7 @@ def fetch_trust_with_chunked_crl(mesh: InProcessMesh, host: str) -> CACertificat
     return assembler.build_reply_with_reassembled_crls()
 
 
+@pytest.mark.long
 def test_large_crl_is_transferred_in_chunks_and_survives_restart(
     large_crl_mesh: InProcessMesh,
 ) -> None:

@@ -42,6 +42,7 @@ def test_certificate_for_testing_crl_freshness_is_revoked_only_on_the_current_cr
     assert (is_on_crl(shown.crl, answer.always), is_on_crl(before, answer.always)) == (True, True)
 
 
+@pytest.mark.long
 def test_crl_test_certificate_stays_on_later_crls_until_it_expires(mesh: InProcessMesh) -> None:
     """A revoked host could authenticate with a test certificate that was dropped early."""
     kept = request_crl_test_certificates(mesh, "cedar").newest

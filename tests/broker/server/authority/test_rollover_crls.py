@@ -40,6 +40,7 @@ CRL_URL = "http://ca.home.arpa:7647"
 mesh = pytest.fixture(run_mesh_with_standby, name="mesh")
 
 
+@pytest.mark.long
 def test_crls_of_both_cas_and_both_roots_are_served_during_rollover(
     mesh: RolloverMesh,
 ) -> None:

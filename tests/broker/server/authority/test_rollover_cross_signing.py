@@ -26,6 +26,7 @@ def start_rollover(mesh: RolloverMesh) -> None:
     mesh.run(120_000, until=is_ready_to_finish)
 
 
+@pytest.mark.long
 def test_chain_includes_new_root_cross_signed_by_old_root_after_switch(mesh: RolloverMesh) -> None:
     vault = mesh["atlas"].broker.subsystems.authority.keys.vault
     assert vault is not None

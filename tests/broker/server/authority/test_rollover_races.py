@@ -59,6 +59,7 @@ def wait_for_reply(mesh: RolloverMesh, node: InProcessNode) -> AnyReply:
     return answers[0]
 
 
+@pytest.mark.long
 def test_unlock_that_races_with_switch_to_new_ca_fails_and_leaves_ca_locked(
     mesh: RolloverMesh,
 ) -> None:

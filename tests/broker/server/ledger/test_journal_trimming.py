@@ -44,6 +44,7 @@ def _assert_ledger_is_consistent(ledger: Ledger) -> None:
     assert ledger.find_corrupt_derived_tables() == ()
 
 
+@pytest.mark.long
 def test_trim_shrinks_ledger_without_changing_query_results(home: Path) -> None:
     with ledger_with_renewal_history(home) as (ledger, path):
         before, tables = (

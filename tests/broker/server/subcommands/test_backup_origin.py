@@ -33,6 +33,7 @@ def test_secret_alone_vouches_for_the_first_ca(mesh, target):
     assert target.restore(take_backup(atlas), atlas.creation.recovery).origin == "secret"
 
 
+@pytest.mark.long
 def test_later_ca_must_descend_from_the_one_on_the_kit(mesh, target):
     file, created = back_up_after_rollover(mesh), mesh["atlas"].broker.creation
     other = Kit("home", "atlas", "ab" * 32, created.kit_id, created.recovery)
@@ -43,6 +44,7 @@ def test_later_ca_must_descend_from_the_one_on_the_kit(mesh, target):
     assert target.restore(file, render_recovery_kit(created, 0)).origin == "fingerprint"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "make_cross", [lambda new, *_: new, lambda _new, old, *_: old, lambda *_: b""]
 )

@@ -60,6 +60,7 @@ def dump_and_close_ledger(ledger: Ledger) -> tuple[JournalHead, object]:
         return ledger.head, projection.dump_derived_tables(ledger._connection)
 
 
+@pytest.mark.long
 def test_outbox_accepts_new_entries_after_a_migration(stopped_broker, empty_database_url) -> None:
     def enqueue(ledger, notice_id):
         with closing(ledger):
@@ -76,6 +77,7 @@ def test_outbox_accepts_new_entries_after_a_migration(stopped_broker, empty_data
     assert enqueue(open_local_ledger(settings, paths, node="atlas"), "cc") == [(1,), (2,), (3,)]
 
 
+@pytest.mark.long
 def test_migration_to_postgresql_and_back_loses_nothing(
     stopped_broker: InProcessBroker, empty_database_url: str
 ) -> None:

@@ -72,6 +72,7 @@ def backup_and_kit(home: Path) -> Iterator[tuple[Path, Path]]:
     shutil.rmtree(directory)
 
 
+@pytest.mark.long
 def test_init_writes_recovery_kit_to_private_file_and_does_not_print_secret(
     home: Path, certmesh: Certmesh
 ) -> None:

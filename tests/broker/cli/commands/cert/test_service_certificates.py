@@ -84,6 +84,7 @@ def test_cert_add_on_member_has_the_node_request_the_names(
     assert config.probes == ("tcp://127.0.0.1:443", "tcp://wiki:8443")
 
 
+@pytest.mark.long
 def test_cert_add_creates_the_directory_and_cert_remove_deletes_it(
     home: Path, service_certificates_dir: Path
 ) -> None:
@@ -114,6 +115,7 @@ def test_repeated_cert_add_changes_the_owner_only_of_a_directory_that_it_created
     assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == expected
 
 
+@pytest.mark.long
 def test_cert_remove_deletes_the_keystore_of_an_earlier_cert_add(
     home: Path, service_certificates_dir: Path
 ) -> None:
@@ -286,6 +288,7 @@ def test_cert_add_overwrites_an_existing_certificate_only_if_it_is_for_this_serv
     assert (service_certificates_dir / "wiki.json").exists() == is_accepted
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_ours", [True, False])
 def test_cert_add_manages_only_its_own_trust_store(home, service_certificates_dir, is_ours):
     add, store = ("cert", "add", "wiki", "--to", str(home / "tls")), home / "tls" / files.TRUSTSTORE

@@ -234,6 +234,7 @@ def test_added_name_reloads_once(member, certmesh, home):
     assert len(read_events(home)) == 2
 
 
+@pytest.mark.long
 def test_show_lists_a_site_until_it_is_gone_and_reset(member, certmesh, paths, home, monkeypatch):
     def show():
         member.renew_due_and_get_error()

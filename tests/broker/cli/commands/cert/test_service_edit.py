@@ -152,6 +152,7 @@ def test_shown_line_changes_nothing(certmesh):
     assert certmesh("--json", *shlex.split(line)[1:]).body["changed"] is False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_protected_site_ends_with_its_last_service(wiki, certmesh, home, is_shared):
     own, other = f"tcp://{WIKI}:1", f"tcp://{DOCS}:1"

@@ -60,6 +60,7 @@ def test_cert_add_on_the_primary_grants_the_names_to_this_host(certmesh: Certmes
     assert (guest["owner"], guest["names"]) == ("atlas", ["wiki.home.arpa"])
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("real_broker")
 def test_make_keeps_the_key_type_of_a_device_until_another_is_given(certmesh, home):
     def make(file, *options):

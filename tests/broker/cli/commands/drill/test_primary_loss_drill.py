@@ -230,6 +230,7 @@ def child_pids_of(pid: int) -> set[int]:
     return {int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()}
 
 
+@pytest.mark.long
 def test_missing_standby_is_reported_once(
     console_with_ready_standby: FakeConsole, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -105,6 +105,7 @@ def file_contents_by_path(home: Path) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for path in home.rglob("*") if path.is_file()}
 
 
+@pytest.mark.long
 def test_init_creates_private_home_and_prints_passphrase_without_storing_it(
     home: Path, certmesh: Certmesh
 ) -> None:
@@ -621,6 +622,7 @@ def list_problem_codes(result: CommandResult) -> list[str]:
     return [problem["code"] for problem in result.body.get("problems", ())]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [(), ("--node-name", "atlas")])
 def test_init_in_a_script_only_warns_about_the_name_localhost(certmesh, monkeypatch, options):
     set_hostname(monkeypatch, "localhost.localdomain")
@@ -629,6 +631,7 @@ def test_init_in_a_script_only_warns_about_the_name_localhost(certmesh, monkeypa
     assert ("node.named_localhost" in list_problem_codes(result)) == (not options)
 
 
+@pytest.mark.long
 def test_advice_about_the_name_localhost_leads_to_another_name(certmesh, monkeypatch):
     set_hostname(monkeypatch, "localhost")
     init = ("init", "home", "--listen", "127.0.0.1", *FAST_KDF)
@@ -639,6 +642,7 @@ def test_advice_about_the_name_localhost_leads_to_another_name(certmesh, monkeyp
     assert "this host is atlas" in certmesh(*init, "--node-name", "atlas").out
 
 
+@pytest.mark.long
 def test_init_at_a_terminal_offers_another_name_than_localhost(home, certmesh, monkeypatch):
     set_hostname(monkeypatch, "localhost")
     monkeypatch.setattr(CLIContext, "is_interactive", True)

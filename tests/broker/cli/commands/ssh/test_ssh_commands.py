@@ -176,6 +176,7 @@ def test_export_replaces_its_own_file_but_asks_before_dropping_other_keys(
     assert [certmesh(*export, "--yes").status, certmesh(*export).status] == [0, 0]
 
 
+@pytest.mark.long
 def test_revoked_host_is_named_once_and_then_only_with_verbose(certmesh, real_mesh, tmp_path):
     sign(certmesh, tmp_path / "key.pub")
     revoke = ("ssh", "revoke", "alice", "--yes")

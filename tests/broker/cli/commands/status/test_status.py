@@ -542,6 +542,7 @@ def test_status_watch_prints_json_lines_until_interrupted(
     assert (seen, watching.returncode, err.split()) == ([0, 1], Exit.INTERRUPTED, [b"interrupted"])
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("patient_api_client")
 def test_status_wait_healthy_times_out_while_a_standby_is_offline(
     console: FakeConsole, certmesh: Certmesh

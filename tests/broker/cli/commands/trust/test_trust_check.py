@@ -79,6 +79,7 @@ def test_timer_member_cannot_enable_the_check(certmesh: Certmesh, member_home: P
     assert certmesh(*CHECK, "--enable").status == Exit.CONFLICT
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("patient_api_client")
 def test_guest_revoke_reports_whether_the_check_has_the_new_crl(
     certmesh: Certmesh, real_broker: InProcessBroker

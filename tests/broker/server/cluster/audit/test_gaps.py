@@ -70,6 +70,7 @@ def with_standby(mesh):
     return mesh
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_restore_opens_a_gap_only_if_a_host_saw_a_change(make_mesh, is_changed):
     mesh = make_mesh("nas", "laptop")
@@ -82,6 +83,7 @@ def test_restore_opens_a_gap_only_if_a_host_saw_a_change(make_mesh, is_changed):
     assert has_gap(restore(mesh, backup)) == is_changed
 
 
+@pytest.mark.long
 def test_member_that_hears_of_the_new_term_first_still_reports_the_old_head(make_mesh):
     mesh = make_mesh("nas", "pi")
     mesh.run(3_000)
@@ -96,6 +98,7 @@ def test_member_that_hears_of_the_new_term_first_still_reports_the_old_head(make
         mesh.run(5_000)
 
 
+@pytest.mark.long
 def test_newer_copy_is_named_and_does_not_reopen_a_closed_gap(make_mesh, monkeypatch):
     mesh = make_mesh("nas")
     mesh.run(3_000)
@@ -122,6 +125,7 @@ def test_restore_without_a_witness_opens_a_gap(make_mesh):
     assert has_gap(restore(mesh, take_backup(mesh["atlas"].broker)))
 
 
+@pytest.mark.long
 def test_restore_by_an_earlier_release_keeps_its_warning(make_mesh, monkeypatch):
     mesh = make_mesh("nas")
     mesh.run(3_000)
@@ -134,6 +138,7 @@ def test_restore_by_an_earlier_release_keeps_its_warning(make_mesh, monkeypatch)
     assert has_gap(atlas)
 
 
+@pytest.mark.long
 def test_witnessed_failover_that_lost_nothing_opens_no_gap(make_mesh):
     mesh = with_standby(make_mesh("birch", "cedar"))
     stop_primary_and_await_failover(mesh)
@@ -161,6 +166,7 @@ def test_gap_of_a_pair_becomes_the_problem_once_the_former_primary_is_removed(ma
     assert has_gap(birch)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("was_restored", [False, True])
 def test_gap_of_a_pair_closes_for_good_when_the_former_primary_returns(make_mesh, was_restored):
     mesh = make_mesh("birch")
@@ -222,6 +228,7 @@ def test_gap_stays_open_until_the_last_page_is_merged(make_mesh, monkeypatch):
     assert birch.broker.ledger.has_journal_entry_including_merged(head.sequence, head.hash)
 
 
+@pytest.mark.long
 def test_gap_outlasts_the_row_that_a_host_saw_while_the_former_primary_is_absent(
     make_mesh, monkeypatch
 ):
@@ -240,6 +247,7 @@ def test_gap_outlasts_the_row_that_a_host_saw_while_the_former_primary_is_absent
     assert list_reviews(birch)
 
 
+@pytest.mark.long
 def test_gap_that_opens_after_the_promotion_sends_an_alert(home, monkeypatch):
     with mesh_without_grace(home, "birch", "cedar") as mesh:
         change(with_standby(mesh))

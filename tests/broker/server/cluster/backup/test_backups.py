@@ -231,6 +231,7 @@ def test_backup_to_explicit_path_does_not_delay_scheduled_backup(home: Path) -> 
         assert get_last_backup_time(backups) == wall_clock_s()
 
 
+@pytest.mark.long
 def test_backups_in_same_second_get_different_file_names(home: Path) -> None:
     with install_fake_clock():
         broker = InProcessBroker.create_with_new_mesh(home, backup={"every": "0s", "keep": 2})

@@ -136,6 +136,7 @@ def test_bad_download_keeps_the_previous_copy_and_backs_off(mesh: RolloverMesh, 
     assert send(mesh, wire.ReportCopyOffer("atlas", offer)) is None
 
 
+@pytest.mark.long
 def test_full_disk_keeps_the_previous_copy_until_there_is_room(mesh: RolloverMesh) -> None:
     previous, path = deliver(mesh, back_up(mesh)), back_up(mesh)
     offer = make_offer(path, previous)
@@ -162,6 +163,7 @@ def test_interrupted_download_resumes_and_ignores_a_resent_chunk(mesh: RolloverM
     assert {deliver(mesh, path)} == get_held(mesh)
 
 
+@pytest.mark.long
 def test_copies_that_know_more_are_bounded_but_never_evicted(mesh: RolloverMesh) -> None:
     kept = {deliver(mesh, back_up(mesh)) for _ in range(HELD_COPIES_MAX)}
     path = back_up(mesh)
@@ -172,6 +174,7 @@ def test_copies_that_know_more_are_bounded_but_never_evicted(mesh: RolloverMesh)
     assert deliver(mesh, path) in get_held(mesh)
 
 
+@pytest.mark.long
 def test_rollover_accepts_each_phase_and_then_refuses_the_retired_ca(mesh: RolloverMesh) -> None:
     retired = back_up(mesh).rename(mesh.home / "retired.cmbackup")
     mesh.start()
@@ -193,6 +196,7 @@ def test_download_that_is_no_longer_offered_is_removed(mesh: RolloverMesh) -> No
     assert get_held(mesh) == {previous}
 
 
+@pytest.mark.long
 def test_only_the_primary_serves_chunks_and_only_to_a_keeper(mesh: RolloverMesh) -> None:
     atlas, pi = mesh["atlas"], mesh["pi"]
     mesh.run(10_000)

@@ -73,6 +73,7 @@ def get_sighting(mesh):
     return next(iter(sightings.values()), None)
 
 
+@pytest.mark.long
 def test_old_machine_signs_nothing_if_a_member_follows_the_rebuilt_ca(open_mesh):
     mesh = open_mesh("birch")
     mesh.has_mdns = True
@@ -118,6 +119,7 @@ def test_restarted_broker_does_not_wait_for_the_members(open_mesh):
     make_device(mesh["atlas"])
 
 
+@pytest.mark.long
 def test_rebuilt_ca_stops_and_names_the_old_machine_of_a_single_host(open_mesh):
     mesh = open_mesh()
     new = rebuild(mesh)
@@ -134,6 +136,7 @@ def test_rebuilt_ca_stops_and_names_the_old_machine_of_a_single_host(open_mesh):
     assert not list_problems(new, ProblemCode.RESTORE_OLD_MACHINE)
 
 
+@pytest.mark.long
 def test_old_machine_is_no_longer_named_once_a_host_has_joined_from_its_address(open_mesh):
     mesh = open_mesh()
     new = rebuild(mesh)
@@ -156,6 +159,7 @@ def test_old_machine_of_the_previous_release_is_named_as_still_signing(open_mesh
     assert list_problems(new, ProblemCode.RESTORE_OLD_MACHINE)
 
 
+@pytest.mark.long
 def test_old_machine_at_another_address_reports_to_the_rebuilt_ca(open_mesh):
     mesh = open_mesh("birch")
     mesh.has_mdns = True
@@ -238,6 +242,7 @@ def test_standby_that_took_over_from_the_old_machine_returns_its_rows(open_mesh,
     assert not list_problems(new, ProblemCode.RESTORE_OLD_MACHINE)
 
 
+@pytest.mark.long
 def test_rebuilt_ca_accepts_the_one_certificate_that_a_member_got_from_the_old_machine(open_mesh):
     mesh = open_mesh("birch")
     birch, new = mesh["birch"], rebuild(mesh, "birch")
@@ -294,6 +299,7 @@ def test_offer_stops_nobody_unless_it_is_signed_and_revokes_the_host(open_mesh):
         offer(mesh[OLD], signed)
 
 
+@pytest.mark.long
 def test_offer_is_ignored_while_a_thief_has_the_ca_key(open_mesh):
     mesh = open_mesh("birch", standby="birch")
     file = take_backup(mesh["atlas"].broker)

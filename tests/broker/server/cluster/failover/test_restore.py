@@ -223,6 +223,7 @@ def test_split_brain_merge_does_not_revoke_the_restored_primary(
     assert atlas.ask(Service.GATEWAY, WhoAmI(atlas.peer), WhoAmIAnswer).host == "atlas"
 
 
+@pytest.mark.long
 def test_restart_repairs_membership_file_left_with_pre_restore_identity(
     make_mesh: MakeMesh,
 ) -> None:
@@ -775,6 +776,7 @@ def test_polled_revocation_survives_a_restart(make_mesh: MakeMesh) -> None:
     assert atlas.broker.ledger.member_by_host("dill") is None
 
 
+@pytest.mark.long
 def test_heartbeat_in_a_recent_backup_does_not_make_a_host_online(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("cedar")
     mesh.run(70_000)

@@ -193,6 +193,7 @@ _any_stamp = st.builds(
 )
 
 
+@pytest.mark.long
 @given(_any_stamp, _any_stamp)
 def test_timestamp_sort_key_bytes_order_like_timestamps(
     one: LogicalTimestamp, two: LogicalTimestamp

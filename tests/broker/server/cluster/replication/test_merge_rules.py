@@ -126,6 +126,7 @@ def derive_roster_state(value: MergeEntrySet) -> tuple[object, ...]:
     )
 
 
+@pytest.mark.long
 @HYPOTHESIS_SETTINGS
 @given(partial_record_sets_strategy(3))
 def test_merge_is_commutative_associative_and_idempotent(nodes: list[MergeEntrySet]) -> None:

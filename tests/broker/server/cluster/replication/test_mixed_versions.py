@@ -141,6 +141,7 @@ def test_standby_that_cannot_read_the_journal_is_not_ready(mesh: InProcessMesh) 
     assert (line.state, line.hint) == ("lagging", "upgrade certmesh on birch and restart it")
 
 
+@pytest.mark.long
 def test_standby_with_stalled_replication_is_not_ready_and_fails_the_failover_drill(
     mesh: InProcessMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:

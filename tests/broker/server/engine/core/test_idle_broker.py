@@ -75,6 +75,7 @@ def test_idle_broker_notifies_the_watchdog_when_a_worker_heartbeat_is_overdue(ho
         assert deadline_ms <= boottime_ms() <= deadline_ms + TICK_MS
 
 
+@pytest.mark.long
 def test_idle_standby_takes_over_as_soon_as_the_grace_period_ends(mesh: InProcessMesh) -> None:
     birch = mesh["birch"]
     election = birch.broker.subsystems.node.election
@@ -96,6 +97,7 @@ def test_idle_standby_takes_over_as_soon_as_the_grace_period_ends(mesh: InProces
         mesh.send_heartbeats(mesh["cedar"])
 
 
+@pytest.mark.long
 def test_heartbeats_alone_are_saved_only_every_ten_minutes(
     mesh: InProcessMesh, monkeypatch
 ) -> None:
@@ -115,6 +117,7 @@ def test_heartbeats_alone_are_saved_only_every_ten_minutes(
     assert atlas.broker.ledger.load_last_heartbeats() != saved
 
 
+@pytest.mark.long
 def test_revocation_waits_for_members_whose_last_seen_time_was_lost(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("birch")
     atlas = mesh["atlas"]

@@ -87,6 +87,7 @@ def test_primary_on_full_disk_fails_health_check_before_any_write_request(
     assert "ledger.unwritable" not in {problem.code for problem in status(atlas).problems}
 
 
+@pytest.mark.long
 def test_full_disk_notification_is_sent_while_disk_is_full(
     mesh: InProcessMesh, fill_disk: Fill
 ) -> None:

@@ -44,6 +44,7 @@ def get_advertised_addresses(node: InProcessNode) -> tuple[str, ...]:
     return node.broker.subsystems.node.addresses
 
 
+@pytest.mark.long
 def test_primary_keeps_advertising_last_address_while_network_is_down(
     routes: FakeRoutes, make_mesh: MakeMesh
 ) -> None:

@@ -37,6 +37,7 @@ def test_unreachable_database_error_names_the_host(home: Path) -> None:
     assert START_HINT in error.hint
 
 
+@pytest.mark.long
 def test_authentication_error_suggests_passfile_and_omits_password(
     home: Path, cluster: PostgresCluster
 ) -> None:

@@ -304,6 +304,7 @@ def test_standby_rejects_grant_changes_and_keeps_grants_after_failover(mesh: InP
     assert [view.state for view in list_remote_worker_grants(mesh["birch"])] == ["bound"]
 
 
+@pytest.mark.long
 def test_worker_grants_from_both_sides_of_a_partition_survive_the_split_brain_merge(
     mesh: InProcessMesh,
 ) -> None:
@@ -325,6 +326,7 @@ def test_worker_grants_from_both_sides_of_a_partition_survive_the_split_brain_me
         register_remote_worker(mesh["birch"].broker, key)
 
 
+@pytest.mark.long
 def test_worker_grant_revoked_during_a_partition_stays_revoked_after_split_brain_merge(
     mesh: InProcessMesh,
 ) -> None:
@@ -373,6 +375,7 @@ def _heal_partition(mesh: InProcessMesh) -> None:
     assert mesh["atlas"].broker.ledger.head == mesh["birch"].broker.ledger.head
 
 
+@pytest.mark.long
 def test_standby_renewal_is_not_leased_to_remote_workers(make_mesh: MakeMesh) -> None:
     """A remote worker must not get a certificate for a node that holds the CA key."""
     mesh = make_mesh("cedar", "elm", **ALWAYS_DUE_SETTINGS)

@@ -255,6 +255,7 @@ def test_remote_request_flood_does_not_starve_local_clients(
                 assert local.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS).host == "atlas"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", ["BACKLOG_MAX", "BACKLOG_BYTES_MAX"])
 def test_excess_backlog_closes_the_port_for_a_while(
     broker: ThreadedBroker, context: ZmqContext, caplog: pytest.LogCaptureFixture, limit: str

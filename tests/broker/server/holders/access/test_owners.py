@@ -167,6 +167,7 @@ def test_owners_survive_a_failover(make_mesh):
     assert find(mesh["birch"], "anna") == dict.fromkeys(CREATORS, "owned")
 
 
+@pytest.mark.long
 def test_owners_survive_a_merge_and_the_newer_primary_wins(make_mesh):
     mesh = make_mesh("birch", "cedar")
     mesh.nominate_standby("birch")
@@ -239,6 +240,7 @@ def test_merge_reports_the_access_that_an_ending_missed(make_mesh, on_former, on
         assert node.broker.ledger.find_corrupt_derived_tables() == ()
 
 
+@pytest.mark.long
 def test_owners_survive_a_restore(make_mesh):
     mesh = make_mesh("nas")
     add_each_kind(atlas := mesh["atlas"], "anna")

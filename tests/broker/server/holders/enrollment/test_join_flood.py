@@ -119,6 +119,7 @@ def get_leased_approval_host(granted: Lease | None) -> str:
     return granted.item.host
 
 
+@pytest.mark.long
 def test_flood_from_one_source_does_not_block_other_joins(broker: InProcessBroker) -> None:
     """One sender must not fill the approval queue (covers fault 48, guarantee P14)."""
     before = broker.ledger.head.sequence

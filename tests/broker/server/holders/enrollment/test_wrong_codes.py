@@ -17,6 +17,7 @@ from tests.support.mesh.fork import Fork
 from tests.support.mesh.wrong_codes import LIMIT, guess, join, list_problems, set_open
 
 
+@pytest.mark.long
 def test_right_code_needs_approval_from_the_limit_on_and_invites_do_not(mesh):
     atlas = mesh["atlas"]
     guess(atlas, LIMIT - 1)
@@ -36,6 +37,7 @@ def test_right_code_needs_approval_from_the_limit_on_and_invites_do_not(mesh):
     assert mesh.join("dune", 9).role == "member"
 
 
+@pytest.mark.long
 def test_count_survives_a_restart_waiting_and_a_failover(mesh):
     guess(mesh["atlas"], LIMIT - 2)
     mesh["atlas"].restart()
@@ -48,6 +50,7 @@ def test_count_survives_a_restart_waiting_and_a_failover(mesh):
     assert len(list_problems(mesh["birch"])) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_merge_adds_the_codes_of_both_primaries(make_mesh, is_reset):
     mesh = make_mesh("birch", "cedar", "dune")
@@ -63,6 +66,7 @@ def test_merge_adds_the_codes_of_both_primaries(make_mesh, is_reset):
     assert (join(mesh["birch"], "oak").issued is not None) == is_reset
 
 
+@pytest.mark.long
 def test_restored_ca_still_requires_approval(make_mesh):
     mesh = make_mesh("nas")
     guess(mesh["atlas"], LIMIT)
@@ -73,6 +77,7 @@ def test_restored_ca_still_requires_approval(make_mesh):
     assert join(atlas, "oak").issued is None
 
 
+@pytest.mark.long
 def test_older_standby_hinders_neither_the_limit_nor_the_reset(mesh):
     mesh.levels["birch"] = OWNERS_LEVEL
     mesh.run(3_000)
@@ -104,6 +109,7 @@ def test_guessed_codes_cannot_fill_the_approval_queue(make_mesh):
         join(mesh["atlas"], "elm")
 
 
+@pytest.mark.long
 def test_one_alert_is_sent_however_long_the_guessing_lasts(home):
     with notification_helpers.mesh_with_notifications(home, backup={"every": "0s"}) as mesh:
         for _ in range(3):

@@ -263,6 +263,7 @@ def test_unreachable_guest_triggers_only_the_expiry_notification(lone: InProcess
     assert tv.list_events() == ["guest.expiring"]
 
 
+@pytest.mark.long
 def test_unchanged_probe_results_are_not_journaled_and_flapping_ones_are_rate_limited(
     lone: InProcessMesh,
 ) -> None:

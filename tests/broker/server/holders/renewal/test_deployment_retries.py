@@ -85,6 +85,7 @@ def retry_harness(home: Path) -> Iterator[DeploymentRetryHarness]:
         yield DeploymentRetryHarness(home, clock)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["failed", "stale"])
 def test_failed_deployment_is_retried_even_if_certificate_is_not_due(
     retry_harness: DeploymentRetryHarness, state: ServedState
@@ -234,6 +235,7 @@ def test_failure_reported_twice_increases_backoff_once(
     assert retry_harness.attempt(WorkFailed("no")) is not None
 
 
+@pytest.mark.long
 def test_damaged_certificate_version_is_replaced_even_if_previous_is_valid(
     retry_harness: DeploymentRetryHarness,
 ) -> None:

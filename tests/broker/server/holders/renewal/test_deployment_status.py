@@ -33,6 +33,7 @@ def mesh(make_mesh: MakeMesh) -> InProcessMesh:
     return mesh
 
 
+@pytest.mark.long
 def test_deployment_state_goes_from_served_to_stale_and_back(mesh: InProcessMesh) -> None:
     first = get_current_certificate(mesh, "cedar")
     advance_days_and_send_heartbeats(mesh, 20)
@@ -51,6 +52,7 @@ def test_deployment_state_goes_from_served_to_stale_and_back(mesh: InProcessMesh
     assert not has_status_warning(mesh, "cedar")
 
 
+@pytest.mark.long
 def test_rollback_warns_of_old_certificate_until_next_successful_renewal(
     mesh: InProcessMesh,
 ) -> None:
@@ -247,6 +249,7 @@ def test_members_are_still_up_after_broker_restart(make_mesh: MakeMesh) -> None:
         assert get_member_status(mesh, "cedar").state == "up"
 
 
+@pytest.mark.long
 def test_deployment_state_survives_broker_restart(mesh: InProcessMesh) -> None:
     advance_days_and_send_heartbeats(mesh, 20)
     install_and_report_certificate(

@@ -148,6 +148,7 @@ def test_renewing_an_expired_certificate_on_a_locked_ca_raises_ca_locked_error(
             broker.ask(Service.GATEWAY, enrolled_host.request(signer=signer), RenewalAnswer)
 
 
+@pytest.mark.long
 def test_expired_certificate_of_old_ca_renews_only_until_rollover_ends(
     home: Path, clock: FakeClock
 ) -> None:

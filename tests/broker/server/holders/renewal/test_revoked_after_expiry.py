@@ -90,6 +90,7 @@ def back_up(cluster: Cluster) -> Path:
     return take_backup(cluster.primary().broker, str(cluster.home / "backup"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("revoke", [revoke_host, revoke_serial, revoke_former_serial])
 @pytest.mark.parametrize(
     "steps", ["expire", "expire restore", "restore expire", "expire roll_back"]
@@ -131,6 +132,7 @@ def test_unrevoked_host_returns_after_a_restore(cluster: Cluster, laptop: Enroll
     assert renew(cluster, laptop)
 
 
+@pytest.mark.long
 def test_restored_ca_waits_for_a_witness(cluster: Cluster, laptop: EnrolledHost) -> None:
     backup = back_up(cluster)
     revoke_host(cluster, laptop)
@@ -149,6 +151,7 @@ def test_restored_ca_waits_for_a_witness(cluster: Cluster, laptop: EnrolledHost)
         renew(cluster, laptop)
 
 
+@pytest.mark.long
 def test_operator_can_stand_in_for_a_witness(cluster: Cluster, laptop: EnrolledHost) -> None:
     backup = back_up(cluster)
     expire(cluster, laptop)
@@ -167,6 +170,7 @@ def list_remedies(cluster, host):
     return [p.action.command for p in problems if (p.code, p.subject) == ("member.expired", host)]
 
 
+@pytest.mark.long
 def test_restored_ca_shows_that_it_waits_for_a_witness_and_the_remedy_works(cluster, laptop):
     backup = back_up(cluster)
     expire(cluster, laptop)
@@ -178,6 +182,7 @@ def test_restored_ca_shows_that_it_waits_for_a_witness_and_the_remedy_works(clus
     assert renew(cluster, laptop)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_signed", [True, False])
 def test_restored_ca_shows_that_it_lost_an_expired_certificate(cluster, laptop, is_signed):
     backup = back_up(cluster)

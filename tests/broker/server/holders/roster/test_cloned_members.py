@@ -98,6 +98,7 @@ def get_member_address_in_roster(mesh: InProcessMesh) -> str:
     return member.endpoint.addresses[0]
 
 
+@pytest.mark.long
 def test_clone_is_detected_reported_and_stops_causing_journal_writes(mesh: InProcessMesh) -> None:
     atlas, original = mesh["atlas"], NodeAtAddress(mesh["cedar"], FIRST)
     advance_clock_sending_heartbeats(mesh, 2 * RESTART_GRACE_MS, original)
@@ -161,6 +162,7 @@ def test_machine_that_changes_address_is_not_reported_as_clone(
     assert get_member_address_in_roster(mesh) == address
 
 
+@pytest.mark.long
 def test_clone_warning_clears_when_clone_stops(mesh: InProcessMesh) -> None:
     original = NodeAtAddress(mesh["cedar"], FIRST)
     advance_clock_sending_heartbeats(mesh, 2 * RESTART_GRACE_MS, original)

@@ -93,6 +93,7 @@ def report_certificate_deployment(
     mesh["atlas"].ask(Service.GATEWAY, report, Ack)
 
 
+@pytest.mark.long
 def test_old_certificate_whose_name_now_belongs_to_a_standby_cannot_read_the_journal(
     mesh_with_replaced_host: InProcessMesh,
 ) -> None:
@@ -130,6 +131,7 @@ def test_old_certificate_whose_name_now_belongs_to_the_primary_gets_no_ca_privil
                 mesh_with_replaced_host[host].ask(Service.GATEWAY, asked, Reply)
 
 
+@pytest.mark.long
 def test_certificate_with_old_name_is_revoked_once_new_one_is_served(mesh: InProcessMesh) -> None:
     rename_member_and_wait(mesh, "nas", "nas-old")
     node = mesh["nas-old"]
@@ -214,6 +216,7 @@ def test_node_renamed_while_offline_learns_its_new_name_from_host_that_took_old_
     assert leader.host == "nas"
 
 
+@pytest.mark.long
 def test_replaced_node_uses_mdns_to_find_the_primary_that_took_over_its_hostname(
     mesh: InProcessMesh,
 ) -> None:

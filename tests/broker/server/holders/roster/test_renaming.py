@@ -487,6 +487,7 @@ def test_rename_keeps_old_and_new_certificate_paths_and_moves_a_clashing_directo
     assert [(entry / "live" / "cert.pem").read_text() for entry in aside] == ["files"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("follows", [True, False])
 def test_start_links_the_names_of_a_renamed_host_after_a_copy_without_symlinks(
     mesh: InProcessMesh, *, follows: bool

@@ -35,6 +35,7 @@ def lease_all_work(node):
     return {(type(lease.item), lease.item.host) for lease in leases}
 
 
+@pytest.mark.long
 def test_timer_member_counts_as_offline_only_after_three_missed_runs(mesh):
     run_once(mesh, "cedar", every_s=10)
     mesh.run(25_000)
@@ -54,6 +55,7 @@ def test_timer_member_cannot_be_nominated_until_it_is_a_full_node_again(mesh):
     assert mesh["cedar"].role == "standby"
 
 
+@pytest.mark.long
 def test_standby_takes_over_without_waiting_for_a_timer_member_as_witness(mesh):
     run_once(mesh, "cedar")
     mesh.run(6_000)

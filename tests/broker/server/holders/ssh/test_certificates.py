@@ -203,6 +203,7 @@ def test_caretaker_primary_renews_and_revokes_but_grants_no_new_user_access(
     assert get_trust(mesh["birch"]).anchors == anchors
 
 
+@pytest.mark.long
 def test_revocations_from_both_sides_of_a_partition_are_merged(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("birch")
     mesh.nominate_standby("birch")
@@ -358,6 +359,7 @@ def test_ssh_certificates_are_listed_and_revocable_but_never_appear_on_the_x509_
     assert certify_host(mesh, "atlas", KEY).serial != host.serial
 
 
+@pytest.mark.long
 def test_inventory_says_whether_sshd_serves_a_host_certificate(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("cedar")
     serial = certify_host(mesh, "cedar", KEY).serial
@@ -375,6 +377,7 @@ def test_inventory_says_whether_sshd_serves_a_host_certificate(make_mesh: MakeMe
         assert entry.served == expected, report
 
 
+@pytest.mark.long
 def test_failing_ssh_host_and_expiring_user_certificate_each_cause_a_warning_and_alert(
     home: Path,
 ) -> None:

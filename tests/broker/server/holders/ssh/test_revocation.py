@@ -232,6 +232,7 @@ def test_member_cannot_block_or_revoke_the_key_of_another_host(
     assert not get_trust(atlas).users
 
 
+@pytest.mark.long
 def test_host_counts_as_enforcing_only_while_its_report_says_so(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("cedar")
     atlas, cedar = mesh["atlas"], mesh["cedar"]
@@ -261,6 +262,7 @@ def test_host_counts_as_enforcing_only_while_its_report_says_so(make_mesh: MakeM
     assert classify(enforcing) == ["away"]
 
 
+@pytest.mark.long
 def test_host_that_went_offline_before_it_checked_sshd_is_named(make_mesh: MakeMesh) -> None:
     mesh = make_mesh("cedar")
     report_ssh(mesh["cedar"], UNCHECKED)

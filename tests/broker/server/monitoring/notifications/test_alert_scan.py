@@ -97,6 +97,7 @@ def test_each_fault_of_a_host_is_listed_alerts_once_and_recovers(home: Path) -> 
             assert (sorted(raised), last) == (sorted(events), "renewal.recovered")
 
 
+@pytest.mark.long
 def test_alert_scan_reaches_all_members_with_expiring_crls(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
         count, presence = 2 * HOSTS_MAX + 1, mesh["atlas"].broker.subsystems.node.presence
@@ -192,6 +193,7 @@ def test_recovery_is_not_notified_if_the_original_alert_was_never_sent(home: Pat
         assert list_notified_events(mesh["atlas"]) == []
 
 
+@pytest.mark.long
 def test_many_failures_are_processed_over_several_scans(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
         run_alert_scan(mesh)

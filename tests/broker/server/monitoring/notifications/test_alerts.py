@@ -44,6 +44,7 @@ from tests.support.mesh.notification_helpers import (
 from tests.support.workers.worker_loop_helpers import get_logged_event_fields
 
 
+@pytest.mark.long
 def test_first_renewal_failure_and_recovery_are_notified(home: Path) -> None:
     with mesh_with_notifications(home, "nas") as mesh:
         stay_online_for(mesh, DUE_MS)
@@ -104,6 +105,7 @@ def test_restart_neither_repeats_nor_loses_notifications(home: Path) -> None:
         assert list_notified_events(mesh["atlas"])[1:] == [("renewal.recovered", "nas")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lifetime", "after_ms", "steps"),
     [

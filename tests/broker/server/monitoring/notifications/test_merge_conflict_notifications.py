@@ -82,6 +82,7 @@ def test_split_brain_merge_conflict_sends_no_notification_if_settings_exclude_it
         assert mesh["birch"].broker.ledger.count_open_reviews() == 1
 
 
+@pytest.mark.long
 def test_access_that_only_the_former_primary_knew_is_alerted_after_the_merge(home):
     """This is why an ending is recorded even if it matches nothing."""
     with mesh_with_notifications(home, "birch", "cedar") as mesh:

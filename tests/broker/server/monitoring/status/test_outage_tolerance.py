@@ -111,6 +111,7 @@ def test_outage_limit_is_correct_for_certificate_longer_lived_than_policy_now_al
     assert_outage_tolerance_accurate(mesh, "birch")
 
 
+@pytest.mark.long
 def test_expiring_crl_is_reported_as_the_cause_of_a_missed_outage_budget(
     mesh: InProcessMesh,
 ) -> None:
