@@ -176,7 +176,7 @@ release: $(RUNTIME) ## build a directory to publish: packages, manual and an apt
 
 .PHONY: dist-check
 dist-check: dist $(DEV) ## install the files in ./dist and a git URL, and run each (needs root)
-	$(BIN)/pytest -q tests/system/packaging/dist_check.py
+	$(BIN)/pytest -q -n $(JOBS) --durations 5 tests/system/packaging/dist_check.py
 
 .PHONY: image
 image: ## build the container image certmesh:local with Docker, Podman or Buildah

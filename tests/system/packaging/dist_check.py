@@ -1,6 +1,6 @@
 """`make dist-check`: install or unpack each file of `make dist`, and a git URL, and run each.
 
-This takes several minutes and downloads the dependencies, so its name keeps it out of other runs.
+Its name keeps it out of other runs, because it needs those files and downloads the dependencies.
 """
 
 import json

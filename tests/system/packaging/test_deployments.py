@@ -146,6 +146,8 @@ def test_other_presets_serve_after_renewal_and_reboot_and_cannot_read_each_other
 def test_protected_site_stays_protected_and_each_name_and_address_is_probed(site):
     site.shell(f"ip link add lan0 type veth peer name lan1\nip addr add {LAN_ADDRESS}/24 dev lan0")
     site.shell("ip link set lan0 up\nip link set lan1 up")
+    # A running node may take five minutes to probe a new address.
+    site.shell("systemctl restart certmesh\ncertmesh up --timeout 3m")
     add = (*MEMBER, "cert", "add", "old", "--for", "nginx", "--timeout", "3m", "--name")
     assert site.ask(*add, "ca.home.internal")["code"] == "conflict"
     assert site.shell("find /etc/certmesh-deploy /etc/ssl/certmesh -name 'old*'") == ""
