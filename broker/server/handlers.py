@@ -49,8 +49,8 @@ from broker.server.holders.guests import handlers as guest_requests
 from broker.server.holders.guests import probes as guest_probes
 from broker.server.holders.login import blocks, people, sign_in
 from broker.server.holders.login import config as login_config
-from broker.server.holders.renewal import expired
-from broker.server.holders.renewal import handlers as renewal_requests
+from broker.server.holders.renewal_scheduling import expired
+from broker.server.holders.renewal_scheduling import handlers as renewal_requests
 from broker.server.holders.revocation_publishing import (
     member_reports,
     ocsp,

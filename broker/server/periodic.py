@@ -41,11 +41,11 @@ from broker.server.holders.acme.ca_hostname import renew_own_cert_if_missing_ca_
 from broker.server.holders.acme.challenges import fail_timed_out_challenges
 from broker.server.holders.enrollment.approvals import expire_undecided_join_requests
 from broker.server.holders.guests.probes import update_probe_schedule
-from broker.server.holders.renewal.local_retry import (
+from broker.server.holders.renewal_scheduling.local_retry import (
     clear_backoff_if_cert_became_valid,
     retry_after_takeover,
 )
-from broker.server.holders.renewal.rate_limit import save_renewal_rate_limit_state
+from broker.server.holders.renewal_scheduling.rate_limit import save_renewal_rate_limit_state
 from broker.server.holders.roster.heartbeat import prune_departed_members
 from broker.server.holders.ssh.authority import update_published_ssh_ca_keys
 from broker.server.monitoring.health import hosts, theft, verdict

@@ -56,10 +56,10 @@ from broker.server.holders.acme.state import ACMEState
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.holders.guests.service_requests import grant_approved_names
 from broker.server.holders.guests.state import GuestState
-from broker.server.holders.renewal.authorization import find_active_remote_worker_grant
-from broker.server.holders.renewal.local_retry import load_serial_marked_for_renewal
-from broker.server.holders.renewal.rate_limit import load_renewal_rate_limit_state
-from broker.server.holders.renewal.state import RenewalState
+from broker.server.holders.renewal_scheduling.authorization import find_active_remote_worker_grant
+from broker.server.holders.renewal_scheduling.local_retry import load_serial_marked_for_renewal
+from broker.server.holders.renewal_scheduling.rate_limit import load_renewal_rate_limit_state
+from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.holders.roster.lifecycle import start_renewal
 from broker.server.holders.roster.state import RosterState

@@ -8,8 +8,8 @@ from broker.server.holders.acme.state import ACMEState
 from broker.server.holders.enrollment import approvals
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.holders.guests import probes
-from broker.server.holders.renewal import outcomes
-from broker.server.holders.renewal.state import RenewalState
+from broker.server.holders.renewal_scheduling import outcomes
+from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.state import NotificationState
 from broker.wire.ids import Service

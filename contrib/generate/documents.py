@@ -17,8 +17,8 @@ from broker.common.display import vocabulary
 from broker.common.settings.sections import FailoverSettings
 from broker.common.units import Millis
 from broker.server.handlers import HANDLERS
-from broker.server.rules.election.inputs import ElectionTiming, LastPrimaryContact
-from broker.server.rules.election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
+from broker.server.rules.failover_election.inputs import ElectionTiming, LastPrimaryContact
+from broker.server.rules.failover_election.phases import ROLES, TRANSITIONS, Phase, TransitionReason
 from broker.wire.facts import AnyFact
 from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyRequest

@@ -20,7 +20,7 @@ ALLOWED = {
     "broker/common/display/hints.py": "the commands in a message, which it rewrites",
     "broker/server/cluster/failover/reachability.py": "a protocol phrase in probe replies",
     "broker/server/engine/peers/peer_auth.py": "the mark of a merge in stored revocations",
-    "broker/server/holders/renewal/deployment_reports.py": "a mark in stored deployment reports",
+    "broker/server/holders/renewal_scheduling/deployment_reports.py": "a mark in stored reports",
     "broker/server/cluster/replication/standbys.py": "a protocol phrase in probe results",
     "broker/wire/codec.py": "the errors of msgspec",
     "workers/notify/mail.py": "the errors of the standard library",

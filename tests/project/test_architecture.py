@@ -194,6 +194,7 @@ SUBSYSTEM_OF_PACKAGE = {name: name for name in SUBSYSTEM_NAMES} | {
     "backup": "backups",
     "host_reports": "node",
     "peers": "node",
+    "renewal_scheduling": "renewal",
     "revocation_publishing": "publishing",
     "shared_settings": "sharing",
 }

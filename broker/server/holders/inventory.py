@@ -19,7 +19,7 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.peers import presence
 from broker.server.engine.peers.standby_levels import require_replicable
-from broker.server.holders.renewal.deployed_certificates import is_deployed
+from broker.server.holders.renewal_scheduling.deployed_certificates import is_deployed
 from broker.server.ledger.inventory import NO_LIMIT, CertificateFilter, InventoryRow
 from broker.server.ledger.ledger import Ledger
 from broker.server.rules.pki.chain import (

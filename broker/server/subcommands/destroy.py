@@ -34,9 +34,9 @@ from broker.server.engine.node.membership import read_membership
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import JournalRow
 from broker.server.ledger.sqlite.pre_upgrade_backup import list_upgrade_backups
-from broker.server.rules.election.election import PRIMARY_PHASES
-from broker.server.rules.election.inputs import PersistedElectionState
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.election import PRIMARY_PHASES
+from broker.server.rules.failover_election.inputs import PersistedElectionState
+from broker.server.rules.failover_election.phases import Phase
 from broker.server.subcommands.create import UNFINISHED_PREFIX
 from broker.server.subcommands.json_command import run_json_command
 from broker.wire.backup import AUDIT_EXPORT_FILE, DestroyParams, DestroyResult

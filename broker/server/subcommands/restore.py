@@ -54,9 +54,9 @@ from broker.server.holders.roster import replacement
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MeshRow
 from broker.server.ledger.sqlite.file import assign_new_incarnation_id
-from broker.server.rules.election.election import PRIMARY_PHASES
-from broker.server.rules.election.inputs import PersistedElectionState
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.election import PRIMARY_PHASES
+from broker.server.rules.failover_election.inputs import PersistedElectionState
+from broker.server.rules.failover_election.phases import Phase
 from broker.server.rules.pki import backup_format, seal_format
 from broker.server.rules.pki.issuer import Issuer
 from broker.server.rules.pki.recover_keys import RestoredKeySlotSecrets, rebuild_key_slots

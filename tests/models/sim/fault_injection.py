@@ -4,12 +4,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from random import Random
 
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election.inputs import (
     ElectionConfig,
     ElectionTiming,
     PersistedElectionState,
 )
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from tests.models.sim.forecast import check_forecasts
 from tests.models.sim.invariant_oracle import Oracle
 from tests.models.sim.machine import Disk

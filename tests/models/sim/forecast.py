@@ -1,6 +1,6 @@
 """Compare the key holders' forecasts with what the election then does."""
 
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from tests.models.sim.node import Node
 from tests.models.sim.simulated_mesh import World
 

@@ -7,12 +7,12 @@ journal rows.
 
 from typing import TYPE_CHECKING
 
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election.inputs import (
     JournalTermAndSequence,
     PeerObservation,
     PersistedElectionState,
 )
-from broker.server.rules.election.phases import (
+from broker.server.rules.failover_election.phases import (
     Phase,
     PhaseChangedEffect,
     PromoteEffect,

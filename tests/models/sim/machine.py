@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from broker.common.units import Millis, UnixSeconds
-from broker.server.rules.election.election import Election
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election.election import Election
+from broker.server.rules.failover_election.inputs import (
     ElectionConfig,
     ElectionInputs,
     JournalTermAndSequence,
     PersistedElectionState,
 )
-from broker.server.rules.election.standby_progress import StandbyProgressTracker
+from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
 from tests.models.sim.ledger import JournalPosition, SimLedger
 from tests.models.sim.network import Action
 from tests.models.sim.released import NoAttendance

@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace as with_other
 
-import broker.server.rules.election.election as election_module
+import broker.server.rules.failover_election.election as election_module
 from broker.server.cluster.replication.logic import conflict_resolution
-from broker.server.rules.election import verdict
-from broker.server.rules.election.election import Election
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election import verdict
+from broker.server.rules.failover_election.election import Election
+from broker.server.rules.failover_election.inputs import (
     ElectionInputs,
     JournalTermAndSequence,
     LastPrimaryContact,
@@ -24,15 +24,15 @@ from broker.server.rules.election.inputs import (
     PeerObservation,
     PersistedElectionState,
 )
-from broker.server.rules.election.leader_heartbeats import (
+from broker.server.rules.failover_election.leader_heartbeats import (
     HeartbeatAgeEstimator,
     NewLeaderHeartbeat,
     NodeContactTracker,
     store_newer_leader_heartbeats,
 )
-from broker.server.rules.election.pause_detection import PauseDetector
-from broker.server.rules.election.phases import Effect, HandOverEffect, TransitionReason
-from broker.server.rules.election.standby_progress import StandbyProgressTracker
+from broker.server.rules.failover_election.pause_detection import PauseDetector
+from broker.server.rules.failover_election.phases import Effect, HandOverEffect, TransitionReason
+from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
 from broker.wire.signed_statements import KeyHolderRoleReport, PrimaryHeartbeat
 from tests.models.sim.fault_injection import ALL_FAULTS, FaultProfile
 from tests.models.sim.ledger import SimJournalRow, SimLedger

@@ -10,9 +10,9 @@ from broker.server.cluster.replication.logic.conflict_resolution import (
     UnreplicatedEntry,
     plan_merge_of_unreplicated_entries,
 )
-from broker.server.rules.election.election import PRIMARY_PHASES, STANDBY_PHASES
-from broker.server.rules.election.inputs import JournalTermAndSequence, PeerObservation
-from broker.server.rules.election.phases import (
+from broker.server.rules.failover_election.election import PRIMARY_PHASES, STANDBY_PHASES
+from broker.server.rules.failover_election.inputs import JournalTermAndSequence, PeerObservation
+from broker.server.rules.failover_election.phases import (
     FollowPrimaryEffect,
     HandOverEffect,
     PhaseChangedEffect,
@@ -20,7 +20,7 @@ from broker.server.rules.election.phases import (
     TakeoverBlockedEffect,
     TransitionReason,
 )
-from broker.server.rules.election.standby_progress import StandbyProgressTracker
+from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
 from broker.wire.facts import (
     AnyFact,
     FailoverPromoted,

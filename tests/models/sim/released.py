@@ -3,7 +3,7 @@
 from typing_extensions import override
 
 from broker.common.units import Millis
-from broker.server.rules.election.attendance import Attendance
+from broker.server.rules.failover_election.attendance import Attendance
 from broker.wire.ids import Role
 from broker.wire.signed_statements import KeyHolderRoleReport
 

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from broker.server.rules.election.inputs import JournalTermAndSequence
+from broker.server.rules.failover_election.inputs import JournalTermAndSequence
 from broker.wire.signed_statements import PrimaryHeartbeat
 
 

@@ -10,13 +10,13 @@ from typing import Any
 
 import msgspec
 
-from broker.server.rules.election.election import PRIMARY_PHASES
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election.election import PRIMARY_PHASES
+from broker.server.rules.failover_election.inputs import (
     ElectionConfig,
     ElectionTiming,
     PersistedElectionState,
 )
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from broker.wire.facts import MemberJoined, MemberRevoked
 from broker.wire.ids import Role
 from broker.wire.node import NodeEndpoint

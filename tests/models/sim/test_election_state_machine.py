@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from broker.common.units import Millis
-from broker.server.rules.election.election import PRIMARY_PHASES, STANDBY_PHASES, Election
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election.election import PRIMARY_PHASES, STANDBY_PHASES, Election
+from broker.server.rules.failover_election.inputs import (
     ElectionConfig,
     ElectionInputs,
     ElectionTiming,
@@ -18,8 +18,8 @@ from broker.server.rules.election.inputs import (
     PeerObservation,
     PersistedElectionState,
 )
-from broker.server.rules.election.leader_heartbeats import BEATS_MAX
-from broker.server.rules.election.phases import (
+from broker.server.rules.failover_election.leader_heartbeats import BEATS_MAX
+from broker.server.rules.failover_election.phases import (
     Effect,
     Phase,
     PhaseChangedEffect,

@@ -4,7 +4,7 @@ from itertools import permutations
 
 import pytest
 
-from broker.server.rules.election.inputs import ElectionConfig, ElectionTiming
+from broker.server.rules.failover_election.inputs import ElectionConfig, ElectionTiming
 from broker.wire.facts import MemberJoined, MemberRevoked, ProvisionalPrimaryConfirmed
 from tests.models.sim.fault_injection import compute_convergence_bound_ms
 from tests.models.sim.invariant_oracle import Violation

@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from tests.models.sim.forecast import OUTCOMES, forecast
 from tests.models.sim.simulated_mesh import DEFAULT_RULES, Topology, World
 

@@ -20,7 +20,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
 from broker.server.ledger.gaps import Head
 from broker.server.ledger.rows import MemberRow
-from broker.server.rules.election.inputs import JournalTermAndSequence
+from broker.server.rules.failover_election.inputs import JournalTermAndSequence
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import JournalHeadMismatchDetected
 from broker.wire.facts_failover import GAP_ACTOR

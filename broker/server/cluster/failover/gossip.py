@@ -12,7 +12,7 @@ from broker.common.runtime.logs import log
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.signing.trust import list_trusted_issuing_certs
 from broker.server.cluster.failover.state import FailoverState, GossipState
-from broker.server.rules.election.inputs import JournalTermAndSequence, PeerObservation
+from broker.server.rules.failover_election.inputs import JournalTermAndSequence, PeerObservation
 from broker.server.rules.pki.signed_statements import StatementVerifier, sign_leader_heartbeat
 from broker.server.rules.pki.signed_statements import sign_journal_head as sign_head
 from broker.wire import signed_statements as wire

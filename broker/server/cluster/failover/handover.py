@@ -21,7 +21,7 @@ from broker.server.cluster.failover.role import (
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import PendingPrimaryHandover
-from broker.server.rules.election.phases import TransitionReason
+from broker.server.rules.failover_election.phases import TransitionReason
 from broker.wire.events import RoleChanged
 from broker.wire.facts import PrimarySteppedDown
 

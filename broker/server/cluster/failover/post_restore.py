@@ -30,7 +30,7 @@ from broker.server.cluster.failover.state import FailoverState, RestoreMarker, R
 from broker.server.cluster.failover.takeover import promote_to_primary
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
-from broker.server.rules.election.phases import PromoteEffect
+from broker.server.rules.failover_election.phases import PromoteEffect
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupRestored
 from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE

@@ -19,7 +19,7 @@ from broker.server.cluster.failover.takeover import (
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from broker.wire.events import RoleChanged
 from broker.wire.failover import (
     PromoteNode,

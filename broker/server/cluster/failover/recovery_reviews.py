@@ -21,7 +21,7 @@ from broker.server.engine.peers import former_primaries, gaps, held_copies
 from broker.server.ledger.gaps import Gap, Head, attach
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.reviews import ReviewRow
-from broker.server.rules.election.verdict import UNWITNESSED
+from broker.server.rules.failover_election.verdict import UNWITNESSED
 from broker.wire.backup_copies import HeldCopy
 from broker.wire.facts import FailoverPromoted, MergeConflict, MergeConflictReviewed
 from broker.wire.facts_failover import (

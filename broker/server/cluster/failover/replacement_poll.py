@@ -26,7 +26,7 @@ from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.logic.lockout import get_source_lockout_key
 from broker.server.engine.core.logic.write_limits import RateQuota
 from broker.server.engine.node.state import NodeState
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from broker.wire.backup import (
     OFFER_BYTES_MAX,
     OfferTrustBundle,

@@ -24,15 +24,15 @@ from broker.server.authority.signing.bundle import LOCAL_PRIMARY, KnownPrimary
 from broker.server.authority.signing.unlock import drop_unlocked_keys
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
-from broker.server.rules.election.election import PRIMARY_PHASES, STANDBY_PHASES, Election
-from broker.server.rules.election.inputs import (
+from broker.server.rules.failover_election.election import PRIMARY_PHASES, STANDBY_PHASES, Election
+from broker.server.rules.failover_election.inputs import (
     ElectionConfig,
     ElectionTiming,
     PersistedElectionState,
 )
-from broker.server.rules.election.lease_election import LeasedElection
-from broker.server.rules.election.phases import Phase, PhaseChangedEffect, TransitionReason
-from broker.server.rules.election.standby_progress import StandbyProgressTracker
+from broker.server.rules.failover_election.lease_election import LeasedElection
+from broker.server.rules.failover_election.phases import Phase, PhaseChangedEffect, TransitionReason
+from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.events import CALockStateChanged, RoleChanged, RosterSyncRequested
 from broker.wire.work import RenewMember, RequestApproval

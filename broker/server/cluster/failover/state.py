@@ -13,8 +13,11 @@ from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.processes.state import ProcessRegistry
-from broker.server.rules.election.clone_detection import CloneDetector
-from broker.server.rules.election.inputs import JournalTermAndSequence, PersistedElectionState
+from broker.server.rules.failover_election.clone_detection import CloneDetector
+from broker.server.rules.failover_election.inputs import (
+    JournalTermAndSequence,
+    PersistedElectionState,
+)
 from broker.server.rules.pki.signed_statements import StatementVerifier
 from broker.wire import signed_statements
 from broker.wire.backup import PostRestoreMemberToQuery

@@ -27,10 +27,10 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.storage_health import record_storage_failure
 from broker.server.engine.node.logic.revocations import RevocationEvidence
 from broker.server.engine.peers import former_primaries
-from broker.server.rules.election import phases
-from broker.server.rules.election.election import Election
-from broker.server.rules.election.inputs import PeerObservation
-from broker.server.rules.election.lease_election import LeasedElection, LeaseStatus
+from broker.server.rules.failover_election import phases
+from broker.server.rules.failover_election.election import Election
+from broker.server.rules.failover_election.inputs import PeerObservation
+from broker.server.rules.failover_election.lease_election import LeasedElection, LeaseStatus
 from broker.wire import facts
 from broker.wire.events import BundleChanged, CALockStateChanged, WorkAvailable
 from broker.wire.ids import Service

@@ -34,7 +34,7 @@ from broker.server.ledger.journal_pages import (
     get_journal_position,
 )
 from broker.server.ledger.rows import JournalRow
-from broker.server.rules.election.phases import PromoteEffect
+from broker.server.rules.failover_election.phases import PromoteEffect
 from broker.server.rules.pki import key_transfer
 from broker.wire import replication as wire
 from broker.wire.base import Ack

@@ -19,10 +19,10 @@ from broker.server.engine.node.logic.certificate import LocalCertificateState
 from broker.server.engine.node.logic.clock import ClockJumpDetector
 from broker.server.engine.node.logic.revocations import RememberedRevocations, RevocationEvidence
 from broker.server.ledger.rows import MeshRow, RolloverRow
-from broker.server.rules.election.clone_detection import CloneDetector
-from broker.server.rules.election.election import Election
-from broker.server.rules.election.inputs import ElectionInputs, JournalTermAndSequence
-from broker.server.rules.election.standby_progress import StandbyProgressTracker
+from broker.server.rules.failover_election.clone_detection import CloneDetector
+from broker.server.rules.failover_election.election import Election
+from broker.server.rules.failover_election.inputs import ElectionInputs, JournalTermAndSequence
+from broker.server.rules.failover_election.standby_progress import StandbyProgressTracker
 from broker.wire.backup_copies import CopyReport
 from broker.wire.base import with_schema_name
 from broker.wire.failover import get_state_code

@@ -2,8 +2,8 @@
 
 Both machines pass authentication, and they would keep overwriting each other's address and
 deployment state in the journal. Broker instance IDs tell them apart; see
-`rules.election.clone_detection`. The machine seen first keeps working. The other's reports are
-ignored, and every heartbeat reply tells it so.
+`rules.failover_election.clone_detection`. The machine seen first keeps working. The other's
+reports are ignored, and every heartbeat reply tells it so.
 """
 
 from collections.abc import Iterator

@@ -8,7 +8,11 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.split_brain_merge_queries import HistoryRecord
-from broker.server.rules.election.election import CAUSE_OPERATOR, CAUSE_SILENCE, PLANNED_EVIDENCE
+from broker.server.rules.failover_election.election import (
+    CAUSE_OPERATOR,
+    CAUSE_SILENCE,
+    PLANNED_EVIDENCE,
+)
 from broker.wire.facts import DashboardAccessWithdrawn, FailoverPromoted, TokenRevoked
 from broker.wire.facts_failover import RECOVERY_CAUSES, RESTORE_CAUSE
 from broker.wire.stamp import LogicalTimestamp

@@ -6,7 +6,7 @@ from broker.server.authority.signing.issue import KEY_HOLDERS, get_dns_name_shar
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import NodeState
 from broker.server.holders.acme.state import ACMEState
-from broker.server.holders.renewal import local_retry
+from broker.server.holders.renewal_scheduling import local_retry
 from broker.wire.events import WorkAvailable
 from broker.wire.ids import Service
 

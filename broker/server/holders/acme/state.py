@@ -11,7 +11,7 @@ from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.holders.guests.state import GuestState
-from broker.server.holders.renewal.state import RenewalState
+from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import ACMEAccountRow
 from broker.wire.work import ChallengeValidationResult, ValidateChallenge

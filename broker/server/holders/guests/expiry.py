@@ -12,7 +12,7 @@ import msgspec
 from broker.common.units import UnixSeconds
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import absence
-from broker.server.holders.renewal.deployed_certificates import list_certificates_in_use
+from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
 from broker.server.ledger import inventory
 from broker.server.rules.policy import renewal_schedule
 from broker.wire.guests import FileFormat

@@ -33,7 +33,9 @@ from broker.server.holders.guests.served import (
 )
 from broker.server.holders.guests.service_requests import cancel_pending
 from broker.server.holders.guests.state import GuestState
-from broker.server.holders.renewal.deployed_certificates import list_certificates_in_use_by
+from broker.server.holders.renewal_scheduling.deployed_certificates import (
+    list_certificates_in_use_by,
+)
 from broker.server.ledger.inventory import InventoryRow
 from broker.server.ledger.rows import ACMEAccountRow, GuestCertificateRow, GuestRow
 from broker.server.rules.pki.operator_csr import parse_operator_csr

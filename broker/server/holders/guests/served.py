@@ -19,7 +19,7 @@ from broker.common.units import BACKDATE_S, UnixSeconds
 from broker.server.authority.signing.trust import read_trust_anchors_from_ledger
 from broker.server.engine.peers.presence import is_offline
 from broker.server.holders.guests.state import GuestState, ProbeTargetScheduleEntry
-from broker.server.holders.renewal import deployed_certificates
+from broker.server.holders.renewal_scheduling import deployed_certificates
 from broker.server.ledger.guest_probes import GuestProbeRow
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import GuestRow

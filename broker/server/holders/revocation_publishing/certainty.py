@@ -11,7 +11,7 @@ from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.clock import is_clock_too_skewed_to_issue
 from broker.server.engine.peers.presence import compute_heartbeat_timeout_s
 from broker.server.holders.revocation_publishing.state import PublishingState
-from broker.server.rules.election.attendance import Attendance
+from broker.server.rules.failover_election.attendance import Attendance
 from broker.wire.ocsp import OCSPRefusal
 
 

@@ -13,7 +13,7 @@ from broker.server.engine.core.handler import handler
 from broker.server.engine.node.endpoints import get_primary_endpoint
 from broker.server.engine.peers.peer_auth import authorize_bundle_reader, reject_revoked_peer
 from broker.server.holders.roster.state import RosterState
-from broker.server.rules.election.inputs import PeerObservation
+from broker.server.rules.failover_election.inputs import PeerObservation
 from broker.server.rules.pki.authority import compute_sha256_fingerprint, pem_to_der
 from broker.server.rules.pki.chain import is_newer_certificate
 from broker.wire import enrollment

@@ -59,8 +59,8 @@ from broker.server.engine.peers import (
     standby_levels,
 )
 from broker.server.engine.peers.presence import compute_heartbeat_interval_ms
-from broker.server.holders.renewal import local_retry
-from broker.server.holders.renewal.deployment_reports import record_deployment_report
+from broker.server.holders.renewal_scheduling import local_retry
+from broker.server.holders.renewal_scheduling.deployment_reports import record_deployment_report
 from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.roster import lifecycle, replacement, sessions
 from broker.server.holders.roster.state import RosterState

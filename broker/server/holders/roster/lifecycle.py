@@ -33,7 +33,7 @@ from broker.server.engine.node.endpoints import get_mesh_domain
 from broker.server.engine.node.membership import write_membership
 from broker.server.engine.peers.peer_auth import authorize_member
 from broker.server.holders.enrollment import name_conflicts
-from broker.server.holders.renewal import local_retry
+from broker.server.holders.renewal_scheduling import local_retry
 from broker.server.holders.roster.member_views import build_member_summary
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import MemberRow, MeshRow

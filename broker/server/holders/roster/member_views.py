@@ -16,7 +16,7 @@ from broker.server.engine.peers.presence import (
     get_last_seen_time,
     is_overdue,
 )
-from broker.server.holders.renewal import deployment_reports, due_renewals, refusals
+from broker.server.holders.renewal_scheduling import deployment_reports, due_renewals, refusals
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time

@@ -15,7 +15,7 @@ from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
 from broker.server.holders.enrollment.state import EnrollmentState
-from broker.server.holders.renewal.state import RenewalState
+from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.revocation_publishing.positions import RevocationPositions
 from broker.server.holders.revocation_publishing.state import PublishingState
 from broker.server.ledger.rows import MemberRow

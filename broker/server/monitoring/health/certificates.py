@@ -12,7 +12,7 @@ from broker.common.errors import NotAMemberError, RevokedError
 from broker.common.units import BACKDATE_S, DAY_S, UnixSeconds
 from broker.server.authority.signing import expiry_dates
 from broker.server.engine.peers import absence
-from broker.server.holders.renewal import local_retry, old_key, refusals
+from broker.server.holders.renewal_scheduling import local_retry, old_key, refusals
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.monitoring.health import deployments

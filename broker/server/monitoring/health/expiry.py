@@ -6,7 +6,7 @@ from broker.common.duration import format_duration_floor
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys import ca_expiry, cross_certificate_status
 from broker.server.holders.guests.expiry import find_overdue_guests
-from broker.server.holders.renewal.deployed_certificates import get_served_state
+from broker.server.holders.renewal_scheduling.deployed_certificates import get_served_state
 from broker.server.holders.ssh.health import find_expiring_user_certificates
 from broker.server.monitoring.health import devices
 from broker.server.monitoring.health.finding import Finding, Notice

@@ -50,7 +50,7 @@ from broker.server.monitoring.health import (
 from broker.server.monitoring.health.finding import Finding, Notice, attach, list_notices
 from broker.server.monitoring.health.state import HealthState
 from broker.server.monitoring.shared_settings.standby_differences import iter_alert_warnings
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.phases import Phase
 from broker.wire.deployments import Deployment
 from broker.wire.failover import get_state_code
 from broker.wire.node import OutageToleranceView

@@ -11,7 +11,7 @@ from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import presence
 from broker.server.engine.peers.deployments import find_objections
-from broker.server.holders.renewal import due_renewals, local_retry
+from broker.server.holders.renewal_scheduling import due_renewals, local_retry
 from broker.server.monitoring.health.finding import SERVICE_PREFIX, Notice, parse_service_subject
 from broker.server.monitoring.health.hosts import HOSTS_MAX
 from broker.server.monitoring.health.state import HealthState

@@ -15,7 +15,7 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers.deployed_expiries import ExpiryFinder
 from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.holders.guests.state import GuestState
-from broker.server.holders.renewal.state import RenewalState
+from broker.server.holders.renewal_scheduling.state import RenewalState
 from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.shared_settings.state import SharingState
 from broker.wire.problems import HealthProblem

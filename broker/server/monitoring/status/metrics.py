@@ -20,7 +20,7 @@ from broker.server.engine.host_reports.presence import compute_member_liveness_s
 from broker.server.engine.node.logic.certificate import DEPLOYED_STATES
 from broker.server.engine.peers.presence import compute_possibly_online_timeout_s
 from broker.server.holders.guests.expiry import is_needed
-from broker.server.holders.renewal.deployed_certificates import list_certificates_in_use
+from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
 from broker.server.holders.roster.member_views import build_local_node_summary
 from broker.server.holders.ssh import health as ssh
 from broker.server.ledger.metrics import MemberCountRow, MemberExpiryRow

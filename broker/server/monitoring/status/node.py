@@ -17,8 +17,8 @@ from broker.server.engine.core.handler import ALL_SERVICES, handler
 from broker.server.engine.node.endpoints import get_mesh_domain, get_primary_endpoint
 from broker.server.engine.node.state import MembershipRejection
 from broker.server.engine.processes.logic.liveness import RegisteredWorker
-from broker.server.holders.renewal.deployed_certificates import list_certificates_in_use
-from broker.server.holders.renewal.due_renewals import get_renew_at_lifetime_fraction
+from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
+from broker.server.holders.renewal_scheduling.due_renewals import get_renew_at_lifetime_fraction
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_local_node_summary
 from broker.server.monitoring.health import findings, hosts, verdict
 from broker.server.monitoring.health.outage import get_own_survival_time

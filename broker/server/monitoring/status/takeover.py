@@ -1,4 +1,4 @@
-"""Predict how a ready standby would replace the primary, by the rules of `rules.election`."""
+"""Predict how a ready standby would replace the primary, by `rules.failover_election`."""
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -16,7 +16,11 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import presence
 from broker.server.ledger.backend import LOCAL
 from broker.server.monitoring.status.state import StatusState
-from broker.server.rules.election.inputs import SUSPECT_TICKS, ElectionTiming, LastPrimaryContact
+from broker.server.rules.failover_election.inputs import (
+    SUSPECT_TICKS,
+    ElectionTiming,
+    LastPrimaryContact,
+)
 from broker.wire.failover import StandbyListEntry
 from broker.wire.node import Succession, TakeoverMode, TakeoverOutlook
 from broker.wire.problems import HealthProblem, ProblemCode

@@ -19,7 +19,8 @@ def site(home: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PermanentDashb
     monkeypatch.chdir(home)
     # This broker never ticks, so a browser that is slow to start would look like a pause.
     monkeypatch.setattr(
-        "broker.server.rules.election.pause_detection.PauseDetector.was_paused", lambda *_: False
+        "broker.server.rules.failover_election.pause_detection.PauseDetector.was_paused",
+        lambda *_: False,
     )
     with run_permanent_dashboard(home) as running:
         yield running

@@ -9,7 +9,7 @@ from broker.common.errors import StorageError
 from broker.server.authority.revocation import memory as revocation_memory
 from broker.server.authority.signing import bundle, crl
 from broker.server.engine.core.batch import Batch
-from broker.server.holders.renewal import hook_events
+from broker.server.holders.renewal_scheduling import hook_events
 from broker.server.ledger import offline_copy
 from broker.server.ledger.ledger import Ledger
 

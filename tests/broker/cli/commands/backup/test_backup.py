@@ -27,8 +27,8 @@ from broker.common.settings.loading import names_database
 from broker.common.units import UnixSeconds
 from broker.server.cluster.failover.role import LOCAL_ELECTION
 from broker.server.ledger.ledger import Ledger
-from broker.server.rules.election.inputs import PersistedElectionState
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.inputs import PersistedElectionState
+from broker.server.rules.failover_election.phases import Phase
 from broker.server.rules.pki.recovery_kit import parse_recovery_secret
 from broker.wire.backup import BackupListEntry, BackupListView
 from broker.wire.codec import encode_untagged_struct

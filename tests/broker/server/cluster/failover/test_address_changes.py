@@ -7,7 +7,7 @@ import pytest
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.server.cluster.failover import address_search
-from broker.server.holders.renewal import local_retry
+from broker.server.holders.renewal_scheduling import local_retry
 from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.failover_probes import (
     DiscoveredMDNSService,

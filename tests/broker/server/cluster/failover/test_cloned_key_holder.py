@@ -4,7 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from broker.server.rules.election.clone_detection import ALTERNATION_WINDOW_MS, RESTART_GRACE_MS
+from broker.server.rules.failover_election.clone_detection import (
+    ALTERNATION_WINDOW_MS,
+    RESTART_GRACE_MS,
+)
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from tests.support.mesh.clones import start_cloned_node

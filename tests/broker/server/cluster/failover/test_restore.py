@@ -25,8 +25,8 @@ from broker.server.cluster.failover.takeover import feed_peer_message_to_electio
 from broker.server.engine.node.membership import read_membership, write_membership
 from broker.server.engine.peers import presence
 from broker.server.ledger.ledger import Ledger
-from broker.server.rules.election.inputs import JournalTermAndSequence, PeerObservation
-from broker.server.rules.election.phases import Phase
+from broker.server.rules.failover_election.inputs import JournalTermAndSequence, PeerObservation
+from broker.server.rules.failover_election.phases import Phase
 from broker.server.rules.pki.backup_format import SignedHeader, decode_header, encode_trailer
 from broker.server.rules.pki.bundle import sign_bundle
 from broker.server.rules.pki.seal import decrypt_root_key, unlock_ca_keys_with_passphrase

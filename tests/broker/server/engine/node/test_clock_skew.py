@@ -15,7 +15,7 @@ from broker.common.units import UnixSeconds
 from broker.server.authority.keys.enrollment_secret import get_totp_enrollment_secret
 from broker.server.engine.host_reports.presence import MemberPresence
 from broker.server.engine.node.logic.certificate import LocalCertificateState
-from broker.server.holders.renewal.due_renewals import get_own_cert_renewal_due_time
+from broker.server.holders.renewal_scheduling.due_renewals import get_own_cert_renewal_due_time
 from broker.wire.base import Ack
 from broker.wire.enrollment import JoinAnswer
 from broker.wire.ids import Service

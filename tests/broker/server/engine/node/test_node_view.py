@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from broker.common.units import UnixSeconds
-from broker.server.rules.election.inputs import Leader
+from broker.server.rules.failover_election.inputs import Leader
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.node import GetNode, GetStatus, NodeView, StatusView

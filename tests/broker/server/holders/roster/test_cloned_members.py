@@ -8,7 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
-from broker.server.rules.election.clone_detection import ALTERNATION_WINDOW_MS, RESTART_GRACE_MS
+from broker.server.rules.failover_election.clone_detection import (
+    ALTERNATION_WINDOW_MS,
+    RESTART_GRACE_MS,
+)
 from broker.wire.base import Ack
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView

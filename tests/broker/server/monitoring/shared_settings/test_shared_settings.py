@@ -10,7 +10,7 @@ from broker.common.errors import ConflictError, ForbiddenError, SettingsError
 from broker.common.runtime import restart_backoff
 from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
-from broker.server.holders.renewal.rate_limit import OWN_CERTIFICATE_KEY
+from broker.server.holders.renewal_scheduling.rate_limit import OWN_CERTIFICATE_KEY
 from broker.server.monitoring.shared_settings import feature_reports
 from broker.server.rules.policy.renewal_schedule import Backoff
 from broker.wire.base import Ack
