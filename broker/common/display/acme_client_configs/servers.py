@@ -50,7 +50,7 @@ END
 fi
 {copy_root}
 # a running Caddy takes five seconds to notice a change in /etc/hosts
-[ $(($(date +%s) - $(date -r /etc/hosts +%s))) -gt 5 ] || sleep 5
+[ $(($(date +%s) - $(date -r /etc/hosts +%s 2>/dev/null || echo 0))) -gt 5 ] || sleep 5
 port=$(members https_port | grep -o '^[0-9]*') || port=443
 {shell.UNDO_FUNCTIONS}
 advise() {{
