@@ -35,7 +35,11 @@ CAPS = {
 }
 """Containers that have their own size cap. They count as a leak only above it."""
 
-EXPIRING_CONTAINERS = (r"\.presence\._rows(\[\])?$", r"\.prune_queue$", r"\.duties\.records$")
+EXPIRING_CONTAINERS = (
+    r"\.presence\._(rows|returned_at)(\[\])?$",
+    r"\.prune_queue$",
+    r"\.duties\.records$",
+)
 """Containers whose entries expire a day after the member leaves; checked after an idle day."""
 
 HISTORY_TABLES = frozenset(
@@ -53,11 +57,13 @@ HISTORY_TABLES = frozenset(
         *("ssh_authorities", "ssh_certificates", "ssh_revocations"),
         *("ssh_label_revocations", "ssh_host_keys", "shared_settings"),
         *("gaps", "thefts", "kits", "root_keys", "owners", "access_endings", "lifetime_choices"),
+        *("wrong_codes", "lent_targets"),
     }
 )
 """Tables that hold the journal or are derived from it, and grow by design."""
 
 ROWS_MAX = {"mesh": 1, "totals": 1, "head": 1, "local": 64, "troubles": 1_024, "notices": 1_000}
+ROWS_MAX |= {"backup_copies": 1, "reporters_mode": 1}
 EXPIRING_TABLES = frozenset({"requests", "presence"})
 
 

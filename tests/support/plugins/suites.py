@@ -34,7 +34,8 @@ PATHS = {**NODE_PARTS, **PARTS, "heap": PARTS["heap"] + REPEATED_WITH_HEAP_SHARI
 FIRST = (
     *("seasons", "machine_replacement", "rebuild", "debian_releases", "everyday_events"),
     *("one_service", "first_day", "upgrade", "app_containers", "deployments", "servers_in_use"),
-    *("recovery_runbook", "with_systemd", "revocation_check", "timer_member", "supervision"),
+    *("postgres_failover", "with_systemd", "recovery_runbook"),
+    *("revocation_check", "timer_member", "supervision"),
     *("seeded_fault_runs", "dashboard_on_real_nodes", "multi_year_simulation", "with_openssh"),
     *("lost_revocations", "rollover", "random_fault_schedules", "no_leaks_after_member_churn"),
     *("dashboard_in_browser", "shared_postgres_ledger", "hosts", "every_view", "theft"),
