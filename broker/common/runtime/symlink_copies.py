@@ -1,7 +1,7 @@
 """Make room for a symlink that `cp -rL` or `scp -r` has replaced with a copy of its target."""
 
 import filecmp
-import secrets
+import os
 import shutil
 from pathlib import Path
 
@@ -15,7 +15,7 @@ def set_aside(copy: Path, original: Path, into: Path) -> None:
 
     A copy holds private keys, so it is kept only if something would otherwise be lost.
     """
-    aside = into / f".{copy.name[:64]}.aside-{secrets.token_hex(4)}"
+    aside = into / f".{copy.name[:64]}.aside-{os.urandom(4).hex()}"
     copy.rename(aside)
     if not _is_contained_in(aside, original):
         return
