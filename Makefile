@@ -106,8 +106,8 @@ test-all: $(DEV) ## run lint, the four suites and dist-check
 part-slow part-nodes part-lab part-packaged: part-%: $(DEV)
 	$(PYTEST) --suite $* $(NO_SKIPS)
 
-# These tests mostly wait, so more processes than cores are needed to keep the cores busy.
-part-nodes part-packaged: JOBS = 4
+# These tests often wait. Four processes keep two cores busy, and six starve the nodes.
+part-packaged: JOBS = 4
 # These meshes fail over within seconds, so they need the machine to themselves.
 part-lab: JOBS = 1
 # Each process collects all tests, so a third one would slow this down on two cores.
