@@ -106,7 +106,7 @@ test-all: $(DEV) ## run lint, the four suites and dist-check
 part-slow part-nodes part-lab part-packaged: part-%: $(DEV)
 	$(PYTEST) --suite $* $(NO_SKIPS)
 
-# These tests often wait. Four processes keep two cores busy, and six starve the nodes.
+# These tests often wait. Four processes keep two cores busy.
 part-packaged: JOBS = 4
 # These meshes fail over within seconds, so they need the machine to themselves.
 part-lab: JOBS = 1
