@@ -8,7 +8,7 @@
 #   SEEDS             number of seeds (2000) for `make revocation`
 #   SEEDS, FAULTS     number of seeds (500) and options for `make faults`
 #   MINUTES           time limit for `make faults` (0: none) and `make fuzz`
-#   JOBS              number of test processes (1 to 4, depending on the suite)
+#   JOBS              number of test processes (1 to 5, depending on the suite)
 #   HEAP_PYTHON       Python version (3.13) on which `make test-nodes` tests heap sharing
 #   SUITE, RUN        Debian release for `make debian`, and the targets to run in it
 #   ARCH              amd64 or arm64 (this machine's) for `make deb`, `make rpm` and `make tar`
@@ -31,6 +31,7 @@ HEAP_PYTHON ?= 3.13
 ARCH :=
 REVISION := 1
 OUT :=
+PRIORITY :=
 BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.ok
 DEV := $(VENV)/.dev-ok
@@ -96,20 +97,24 @@ test-slow: part-slow ## run the slower tests that start no nodes
 test-nodes: part-nodes part-lab part-heap ## test real nodes: faults, networks, servers and clients (needs root)
 test-packaged: part-packaged part-containers ## test the packages under systemd, and the image (needs root)
 
+# The container tests and the virtual LAN mostly wait, so each shares the machine with a busy stage.
+ALL_STAGES := lint test part-containers$(if $(NO_SKIPS),+dist-check) part-packaged part-nodes part-heap part-lab+part-slow
+
 .PHONY: test-all
 test-all: $(DEV) ## run lint, the four suites and dist-check
 	@test -z "$(NO_SKIPS)" -o -e .services || { echo "The test programs are missing. Run: .ci/install all" >&2; exit 69; }
-	@STRICT=$(NO_SKIPS) bash contrib/stages.sh lint test test-packaged test-nodes test-slow $(if $(NO_SKIPS),dist-check)
+	@STRICT=$(NO_SKIPS) bash contrib/stages.sh $(ALL_STAGES)
 	@test -n "$(NO_SKIPS)" || echo "This run is incomplete, because the tests that need root were skipped."
 
 .PHONY: part-slow part-nodes part-lab part-packaged
 part-slow part-nodes part-lab part-packaged: part-%: $(DEV)
-	$(PYTEST) --suite $* $(NO_SKIPS)
+	$(PRIORITY) $(PYTEST) --suite $* $(NO_SKIPS)
 
-# These tests often wait. Four processes keep two cores busy.
-part-packaged: JOBS = 4
-# These meshes fail over within seconds, so they need the machine to themselves.
+# These tests often wait. Five processes keep two cores busy.
+part-packaged: JOBS = 5
+# These meshes fail over within seconds, so nothing may take the CPU from them.
 part-lab: JOBS = 1
+part-slow: PRIORITY = nice
 # Each process collects all tests, so a third one would slow this down on two cores.
 lint-project: JOBS = 2
 

@@ -47,7 +47,7 @@ def test_make_test_all_runs_every_suite():
     def plan(*targets):
         return subprocess.check_output(("make", "--dry-run", *targets), cwd=ROOT, text=True)
 
-    stages = re.search(r"stages\.sh (.*)", plan("test-all"))[1].split()
+    stages = re.search(r"stages\.sh (.*)", plan("test-all"))[1].replace("+", " ").split()
     assert set(re.findall(r"--suite[ =](\w+)", plan(*stages))) == set(suites.SUITES)
 
 

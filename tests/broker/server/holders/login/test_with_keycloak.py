@@ -72,6 +72,8 @@ def test_browser_and_device_flow(
     monkeypatch.setattr(acme, "ensure_listening", lambda _ctx: True)
     monkeypatch.setattr(oidc, "TIMEOUT_S", 120)  # a new JVM is slow to answer
     monkeypatch.setattr(external_post, "CONNECT_S_MAX", 120)
+    # The optimizing compiler only slows down a JVM that lives this briefly.
+    monkeypatch.setenv("JAVA_OPTS_APPEND", "-XX:TieredStopAtLevel=1")
     command = (
         *(str(keycloak / "bin/kc.sh"), "start-dev", "--import-realm", "--http-host=127.0.0.1"),
         *(f"--http-port={reserve_ports(1)}", f"--https-port={port}"),
