@@ -1,5 +1,6 @@
 """The root helper: `python -m broker.deploy DESCRIPTIONS`, connected by stdin and stdout."""
 
+import contextlib
 import sys
 from pathlib import Path
 
@@ -12,7 +13,12 @@ def main(argv: list[str]) -> int:
     if len(argv) != 1:
         sys.stderr.write("usage: python -m broker.deploy DESCRIPTIONS\n")
         return Exit.USAGE
-    helper.serve(Path(argv[0]), sys.stdin.buffer, sys.stdout.buffer)
+    # A node that stops does not wait for the reply. Python would flush `sys.stdout` again at exit.
+    with (
+        contextlib.suppress(BrokenPipeError),
+        open(sys.stdout.fileno(), "wb", closefd=False) as sink,
+    ):
+        helper.serve(Path(argv[0]), sys.stdin.buffer, sink)
     return Exit.OK
 
 

@@ -4,6 +4,8 @@ import importlib.util
 import io
 import os
 import shutil
+import socket
+import subprocess
 import sys
 
 import msgspec
@@ -65,6 +67,21 @@ def test_helper_refuses_an_oversized_request(send, tls, monkeypatch):
     monkeypatch.setattr(helper, "REQUEST_BYTES_MAX", 100)
     assert send(DeployRequest("wiki", {"ca.pem": PEM})).step == "copy"
     assert not tls.exists()
+
+
+def test_helper_finishes_quietly_if_the_node_stops_before_the_reply(tmp_path, tls):
+    destination = Destination(str(tls), created=str(tls.parent))
+    (tmp_path / "wiki.json").write_bytes(msgspec.json.encode(destination))
+    node, connection = socket.socketpair()
+    with node:
+        node.sendall(msgspec.json.encode(DeployRequest("wiki", {"ca.pem": PEM})))
+    command = (sys.executable, "-m", "broker.deploy", tmp_path)
+    with connection:
+        done = subprocess.run(
+            command, stdin=connection, stdout=connection, stderr=subprocess.PIPE, check=False
+        )
+    assert (done.returncode, done.stderr) == (0, b"")
+    assert (tls / "ca.pem").read_bytes() == PEM
 
 
 def test_verify_reports_a_changed_file_and_writes_nothing(send, tls):
