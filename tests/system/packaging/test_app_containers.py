@@ -271,6 +271,8 @@ def test_container_follows_a_reboot_a_rollover_and_a_timer(site):
 
     site.shell("cp /srv/atlas/trust/ca.pem /srv/root.pem")
     site.host.check_output(*MEMBER, "service", "install", "--timer", "--every", "10s")
+    # The first run renews the host for the rollover, and may wait a minute for the rate limit.
+    site.host.run("systemctl", "start", "certmesh.service")  # returns when that run has ended
     serial = site.wait_until_served("shop", PORT)
     site.host.check_output(*PRIMARY, "cert", "revoke", serial, "--yes")
     eventually(lambda: site.fetch_serial("shop", PORT) not in {"", serial.lstrip("0")})
