@@ -32,9 +32,11 @@ SUITES = ("quick", "slow", "nodes", *NODE_PARTS, *PARTS)
 PATHS = {**NODE_PARTS, **PARTS, "heap": PARTS["heap"] + REPEATED_WITH_HEAP_SHARING}
 """The only places where a suite has tests. Collecting all the others would take longer."""
 FIRST = (
-    *("seasons", "machine_replacement", "rebuild", "debian_releases", "everyday_events"),
-    *("one_service", "first_day", "upgrade", "app_containers", "deployments", "servers_in_use"),
+    *("everyday_events", "app_containers", "machine_replacement", "deployments", "dead_ca"),
+    *("rebuild", "seasons", "debian_releases", "upgrade", "fleet", "one_service"),
+    *("app_polite_probes", "key_secrets", "first_day", "servers_in_use"),
     *("postgres_failover", "with_systemd", "recovery_runbook"),
+    *("enforcement_report", "crl_reload", "login", "with_keycloak"),
     *("revocation_check", "timer_member", "supervision"),
     *("seeded_fault_runs", "dashboard_on_real_nodes", "multi_year_simulation", "with_openssh"),
     *("lost_revocations", "rollover", "random_fault_schedules", "no_leaks_after_member_churn"),
