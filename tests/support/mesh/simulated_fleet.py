@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.units import BACKDATE_S, UnixSeconds
+from broker.server.cluster.failover.replacement_poll import START_WAIT_GRACE_DIVISOR
 from broker.server.rules.policy import renewal_schedule
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
 from broker.wire.base import ErrorReply
@@ -183,7 +184,19 @@ class SimulatedMemberFleet:
                 member.install_certificate(answer.issued)
             else:
                 assert isinstance(answer, ErrorReply), answer
-                assert answer.code in {"throttled", "renewal_in_progress"}, answer
+                assert answer.code in self._list_expected_refusals(), answer
+
+    def _list_expected_refusals(self) -> set[str]:
+        """Return the errors after which a member tries again later.
+
+        After a restart, the primary asks its members whether it was replaced. The simulated ones
+        do not answer, so it waits as long as it may.
+        """
+        subsystems = self.mesh.broker.subsystems
+        uptime_ms = boottime_ms() - subsystems.core.started_ms
+        wait_ms = subsystems.core.settings.failover.grace.ms // START_WAIT_GRACE_DIVISOR
+        refusals = {"throttled", "renewal_in_progress"}
+        return refusals | {"not_primary"} if uptime_ms <= wait_ms else refusals
 
     def _should_step_fail(self, member: SimulatedMember, step: str) -> bool:
         if member.failure_mode == "off":
