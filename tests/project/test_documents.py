@@ -15,6 +15,7 @@ from contrib.generate.documents import (
 )
 from contrib.generate.reference import find_undocumented_settings
 from contrib.site import contents
+from tests.support.documented_commands import OMISSION, DocumentedCommand
 
 DOCUMENTS = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), *sorted(ROOT.glob("tests/**/*.md"))]
 
@@ -47,6 +48,31 @@ def test_every_page_has_one_place_in_the_sidebar() -> None:
         for page in pages
     ]
     assert sorted(listed) == sorted(set(DOCS.rglob("*.md")) - set(DOCS.rglob("README.md")))
+
+
+def test_examples_show_whole_lines_of_output() -> None:
+    """Only an invite is shortened, because it has hundreds of characters."""
+    texts = "".join(path.read_text() for path in DOCUMENTS)
+    blocks = re.findall(r"```(?:console|text)\n(.*?)```", texts, re.DOTALL)
+    lines = {line.strip() for block in blocks for line in block.splitlines()} - {OMISSION}
+    output = [line for line in lines if not re.match(r"\w*\$ |cm1:", line)]
+    assert [line for line in output if OMISSION in line] == []
+
+
+@pytest.mark.parametrize(
+    ("documented", "printed", "matches"),
+    [
+        ("birch  current  3 s ago  11  9afbfd37", "birch current now 7 0123abcd", True),
+        ("valid until 2027-01-02T22:07:22Z", "valid until 2031-05-06T01:02:03Z", True),
+        ("birch  current  3 s ago  11  9afbfd37", "birch stale 3 s ago 11 9afbfd37", False),
+        ("enforced by 2 of 2 hosts", "enforced by 1 of 2 hosts", False),
+        ("enforced by 2 of 2 hosts", "not enforced by 2 of 2 hosts", False),
+        ("forward_auth 127.0.0.1:7649 {", "forward_auth 10.77.0.1:7649 {", False),
+    ],
+)
+def test_documented_output_may_differ_only_in_varying_values(documented, printed, matches) -> None:
+    command = DocumentedCommand("atlas", "certmesh", (OMISSION, documented))
+    assert command.find_missing_output_lines(printed) == ([] if matches else [documented])
 
 
 def test_make_targets_in_readme_exist() -> None:

@@ -5,6 +5,23 @@ from dataclasses import dataclass
 
 _BLOCK = re.compile(r"```console\n(.*?)```", re.DOTALL)
 _PROMPT = re.compile(r"(\w+)\$ (.*)")
+OMISSION = "..."
+"""On a line of its own, this stands for lines that the page leaves out."""
+_VARYING = re.compile(
+    r"""
+    ^\d+\ \S+Z\ \d+                                  # the entry, time and term of an audit row
+    | \d{4}-\d\d-\d\d(T\S+Z)? | \d{8}T\d{6}Z         # dates and times
+    | \b(now|[\d.]+\ (s|min|h|d)(\ ago)?)\b          # durations
+    | started\ in\ [\d.]+\ s | is\ already\ running  # `up` after a boot
+    | ([0-9a-f]{4}\ ){15}[0-9a-f]{4}                 # fingerprints
+    | \b[0-9a-f]{8,}\b                               # IDs
+    | \b(10\.\d+|192\.168)(\.\d+){2}                 # addresses on the LAN
+    | (?<=cm1:)\S+ | (?<=password:\ )\S+             # secrets
+    | \d+(?=\ programs|\ journal\ entries)           # counts that depend on earlier steps
+    | ((?<=ago\ )|(?<=now\ )|(?<=[a-z]=))\d+\b
+    """,
+    re.VERBOSE,
+)
 
 
 @dataclass(frozen=True)
@@ -16,16 +33,14 @@ class DocumentedCommand:
     expected_lines: tuple[str, ...]
 
     def find_missing_output_lines(self, output: str) -> list[str]:
-        """Return the expected lines that `output` lacks. `...` in a line matches anything."""
-        return [
-            line
-            for line in self.expected_lines
-            if not _compile_expected_line_pattern(line).search(output)
-        ]
+        """Return the expected lines that `output` lacks, apart from spacing and varying values."""
+        printed = {_mask(line) for line in output.splitlines()}
+        shown = (line for line in self.expected_lines if line.strip() != OMISSION)
+        return [line for line in shown if _mask(line) not in printed]
 
 
-def _compile_expected_line_pattern(line: str) -> re.Pattern[str]:
-    return re.compile(".*".join(re.escape(part.strip()) for part in line.split("...")))
+def _mask(line: str) -> str:
+    return _VARYING.sub("*", " ".join(line.split()))
 
 
 def extract_console_code_blocks(text: str) -> list[str]:

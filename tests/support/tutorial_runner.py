@@ -26,12 +26,6 @@ _RETRIED = re.compile(
 _WAITS = re.compile(r"sudo certmesh (up$|cert add )")
 
 
-def read_code_block(language: str) -> str:
-    """Return the tutorial's only code block in this language."""
-    (block,) = re.findall(rf"```{language}\n(.*?)```", TUTORIAL, re.DOTALL)
-    return str(block)
-
-
 def is_assignment(step: DocumentedCommand) -> bool:
     """Return whether a step sets shell variables."""
     return bool(re.match(r"\w+=", step.line))

@@ -22,7 +22,7 @@ from tests.support.documented_commands import (
 from tests.support.lab.host import LabHost
 from tests.support.lab.hosts import Lab, lab_skip_reason
 from tests.support.services.third_party_programs import find_program_or_skip_test
-from tests.support.tutorial_runner import TUTORIAL, TutorialRunner, is_assignment, read_code_block
+from tests.support.tutorial_runner import TUTORIAL, TutorialRunner, is_assignment
 from tests.system.lab.avahi import run_avahi_daemon
 from tests.system.lab.network_layouts import NETWORKS, configure_host_network
 
@@ -46,17 +46,16 @@ mkdir /var/lib/certmesh
 mount --bind "$1" /var/lib/certmesh
 mount -t tmpfs tmpfs /usr/local/bin
 printf '#!/bin/sh\\nexec "$@"\\n' >/usr/local/bin/sudo
-cat >/usr/local/bin/systemctl <<EOF
-#!/bin/sh
-case "\\$*" in
-"start hello") python3 $2/hello.py >$2/hello.log 2>&1 & echo \\$! >$2/hello.pid;;
-"reload hello") kill -HUP \\$(cat $2/hello.pid);;
-*) exit 1;;
-esac
-EOF
 chmod +x /usr/local/bin/*
 """
-"""Gives the host a private /var/lib/certmesh, a working directory, and stand-ins for two tools."""
+"""Gives the host a private /var/lib/certmesh, a working directory, and a stand-in for sudo."""
+WITHOUT_NGINX = """
+```console
+birch$ sudo certmesh trust check --enable
+cedar$ sudo curl --fail --cacert /var/lib/certmesh/trust/ca.pem https://birch.local:7642/healthz
+```
+"""
+"""Replaces the protected site. The request shows that birch's certificate has its mDNS name."""
 
 pytestmark = [pytest.mark.long, pytest.mark.mesh, pytest.mark.timeout(600)]
 
@@ -110,18 +109,16 @@ def tutorial_runner(request: pytest.FixtureRequest) -> Iterator[LabTutorialRunne
 
 def test_tutorial_commands_produce_documented_output(tutorial_runner: LabTutorialRunner) -> None:
     find_program_or_skip_test("curl")
-    tutorial_runner.machine("birch")
-    (Path(tutorial_runner.workdirs["birch"]) / "hello.py").write_text(read_code_block("python"))
-    without_packages = re.sub(
-        r"## (Install|Serve a site) .*?(?=\n## )", "", TUTORIAL, flags=re.DOTALL
-    )
-    for step in parse_documented_commands(without_packages):
-        tutorial_runner.run_step(step)
+    text = re.sub(r"## (Install|Serve a site) .*?(?=\n## )", "", TUTORIAL, flags=re.DOTALL)
+    text = re.sub(r"## Require client .*?(?=\n## )", WITHOUT_NGINX, text, flags=re.DOTALL)
+    for step in parse_documented_commands(text):
+        if "wiki.lan" not in step.line:
+            tutorial_runner.run_step(step)
     assert not [log for log in tutorial_runner.logs if "conflict" in log.read_text()]
 
 
 def test_tutorial_shows_output_for_every_nonsilent_command() -> None:
     steps = parse_documented_commands(TUTORIAL)
     silent = [step.line for step in steps if not step.expected_lines and not is_assignment(step)]
-    assert {line.split()[1] for line in silent} == {"poweroff", "systemctl"}
+    assert {line.split()[1] for line in silent} == {"apt", "poweroff", "rm", "systemctl"}
     assert len(extract_console_code_blocks(TUTORIAL)) > 1

@@ -25,7 +25,7 @@ from tests.support.packaging.debian_package import build_package, needs_debian_h
 from tests.support.packaging.systemd_container import SystemdContainer
 from tests.support.polling import eventually
 from tests.support.services.third_party_programs import find_program_or_skip_test
-from tests.support.tutorial_runner import FIRST_PART, SECOND_PART, TutorialRunner, read_code_block
+from tests.support.tutorial_runner import FIRST_PART, SECOND_PART, TutorialRunner
 from tests.system.packaging.debian_host import (
     boot_host,
     install_debian_packages,
@@ -94,7 +94,7 @@ class DebianTutorialRunner(TutorialRunner):
 
 @pytest.fixture
 def runner(tmp_path: Path) -> Iterator[DebianTutorialRunner]:
-    """The LAN of "Before you begin", with the web servers and the files that the reader saves."""
+    """The LAN of "Before you begin", with the web servers."""
     for name in ("chromium", "certutil", "curl"):
         find_program_or_skip_test(name)
     (tmp_path / "hosts").write_text(HOSTS)
@@ -110,8 +110,6 @@ def runner(tmp_path: Path) -> Iterator[DebianTutorialRunner]:
             host.check_output("sh", "-ec", USER_SETUP, given=build_package())
         runner.append_to_file("atlas", "/etc/caddy/Caddyfile", PHOTOS_APPLICATION)
         runner.append_to_file("birch", "/var/www/html/index.html", "not for the new site")
-        runner.append_to_file("birch", "/srv/hello.py", read_code_block("python"))
-        runner.append_to_file("birch", "/etc/systemd/system/hello.service", read_code_block("ini"))
         yield runner
 
 
@@ -121,10 +119,8 @@ def test_tutorial_works_as_written_and_a_new_browser_trusts_its_sites(
 ) -> None:
     url, fingerprint = play_first_day(runner, parse_documented_commands(FIRST_PART))
     check_new_browser_trusts_sites(runner, tmp_path, url, fingerprint)
-    renew = DocumentedCommand(
-        "birch", "sudo certmesh cert renew web", ("web renewed: ..., served",)
-    )
-    runner.run_step(renew)
+    renewed = runner.run_step(DocumentedCommand("birch", "sudo certmesh cert renew web", ()))
+    assert re.fullmatch(r"web renewed: .*, served\n", renewed)
     for step in parse_documented_commands(SECOND_PART):
         runner.run_step(step)
         if "poweroff" in step.line:
@@ -157,7 +153,8 @@ def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
     assert runner.run_on_laptop(visit, str(tmp_path / "root.pem")) == "HTTPS works for birch.local"
     for step in parse_documented_commands(second_host):
         runner.run_step(step)
-    runner.run_step(DocumentedCommand("birch", "sudo certmesh standby list", ("cedar ... ready",)))
+    ready = ("cedar  standby  ready  0  1  now",)
+    runner.run_step(DocumentedCommand("birch", "sudo certmesh standby list", ready))
 
 
 def play_first_day(runner: DebianTutorialRunner, steps: list[DocumentedCommand]) -> tuple[str, str]:
@@ -198,7 +195,8 @@ def check_member_serves_root_and_crl_without_the_primary(
 ) -> None:
     url = f"http://{ADDRESSES['cedar']}:7647"
     assert runner.lan.run_on_laptop('curl -s "$1"', url).returncode == 7  # nothing listens yet
-    runner.run_step(DocumentedCommand("cedar", "sudo certmesh trust page --enable", (url,)))
+    enable = DocumentedCommand("cedar", "sudo certmesh trust page --enable", ())
+    assert url in runner.run_step(enable)
     install = 'HOME="$1/home" certmesh trust "$2" --url "$3" --pin "$4" --store nss --yes --json'
     for verb, state in (("install", "installed"), ("uninstall", "missing")):
         output = runner.run_on_laptop(install, str(work), verb, url, fingerprint)
