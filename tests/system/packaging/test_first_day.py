@@ -133,7 +133,7 @@ def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
     """The first machine is birch, which has nginx. A hosts entry stands in for Avahi."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     text = (  # the other sections show a larger mesh
-        readme[: readme.index("## See what is served")]
+        readme[readme.index("## Serve your first") : readme.index("## Watch the mesh")]
         + readme[readme.index("## Add a standby") : readme.index("## Lock out a lost")]
     )
     first_site, second_host = (
