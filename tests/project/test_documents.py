@@ -64,6 +64,7 @@ def test_examples_show_whole_lines_of_output() -> None:
     [
         ("birch  current  3 s ago  11  9afbfd37", "birch current now 7 0123abcd", True),
         ("valid until 2027-01-02T22:07:22Z", "valid until 2031-05-06T01:02:03Z", True),
+        ("sha256" + " 1a0a" * 16, "sha256" + " b65c" * 16, True),
         ("birch  current  3 s ago  11  9afbfd37", "birch stale 3 s ago 11 9afbfd37", False),
         ("enforced by 2 of 2 hosts", "enforced by 1 of 2 hosts", False),
         ("enforced by 2 of 2 hosts", "not enforced by 2 of 2 hosts", False),

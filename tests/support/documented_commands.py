@@ -13,7 +13,7 @@ _VARYING = re.compile(
     | \d{4}-\d\d-\d\d(T\S+Z)? | \d{8}T\d{6}Z         # dates and times
     | \b(now|[\d.]+\ (s|min|h|d)(\ ago)?)\b          # durations
     | started\ in\ [\d.]+\ s | is\ already\ running  # `up` after a boot
-    | ([0-9a-f]{4}\ ){15}[0-9a-f]{4}                 # fingerprints
+    | \b([0-9a-f]{4}\ ){15}[0-9a-f]{4}               # fingerprints
     | \b[0-9a-f]{8,}\b                               # IDs
     | \b(10\.\d+|192\.168)(\.\d+){2}                 # addresses on the LAN
     | (?<=cm1:)\S+ | (?<=password:\ )\S+             # secrets
