@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from broker.common.clock import boottime_ms, wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError
 from broker.common.host import addresses, listeners
 from broker.common.runtime.files import replace_file_without_fsync
@@ -91,7 +91,7 @@ class ClientPaths:
         prober: TLSPortProber,
         target: str,
         directory: Path,
-        config: ServiceCertificateConfig | None = None,
+        config: ServiceDescription | None = None,
     ) -> None:
         self._wildcards_file = directory / WILDCARDS_FILE
         self._prober, self._target = prober, target

@@ -9,7 +9,7 @@ import threading
 import weakref
 
 from broker.common.clock import boottime_ms
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.host.addresses import is_local_address
 from broker.common.settings.probe_target import parse_tls_probe_target
 
@@ -30,7 +30,7 @@ class PortBudgetShare:
     It also enforces the service's `--probe-interval`. A short one raises a quiet port's budget.
     """
 
-    def __init__(self, target: str, config: ServiceCertificateConfig | None = None) -> None:
+    def __init__(self, target: str, config: ServiceDescription | None = None) -> None:
         is_quiet_server = config is not None and config.server in QUIET_SERVERS
         self.is_quiet = is_quiet_server or parse_tls_probe_target(target).is_quiet
         self.port = _identify_port(target)

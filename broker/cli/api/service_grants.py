@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient, quote_path_segment
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError, NotFoundError, NotPrimaryError
 from broker.wire import guests as wire
 from broker.wire.deployments import Deployment, DeploymentsView
@@ -38,16 +38,20 @@ def call_with_label(api: APIClient, target: str, call: Callable[[str], R]) -> R:
         return call(guest.label)
 
 
-def try_grant(api: APIClient, config: ServiceCertificateConfig, host: str, *, share: bool) -> bool:
+def try_grant(
+    api: APIClient, config: ServiceDescription, names: tuple[str, ...], host: str, *, share: bool
+) -> bool:
     """Grant names to a service of this host. Return False if the primary did not get them."""
     try:
         # Look first, because the audit log would show a refused grant as a fault.
         guest = find(api, config.label, host)
-        names = config.names if guest is None else ()
-        api.call(wire.AuthorizeServiceCertificate(config.label, names, config.use, share=share))
+        first_names = names if guest is None else ()
+        api.call(
+            wire.AuthorizeServiceCertificate(config.label, first_names, config.use, share=share)
+        )
     except NotPrimaryError:
         return False
-    if guest and (added := tuple(name for name in config.names if name not in guest.names)):
+    if guest and (added := tuple(name for name in names if name not in guest.names)):
         api.call(wire.ChangeGuestNames(guest.label, added, share=share))
     return True
 

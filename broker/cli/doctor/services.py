@@ -17,7 +17,7 @@ from broker.cli.terminal.check_output import State
 from broker.common.certfiles import chain_check
 from broker.common.clock import wall_clock_s
 from broker.common.deploy import container_lookup
-from broker.common.deploy.service import ServiceCertificateConfig, list_configs
+from broker.common.deploy.service import ServiceDescription, list_configs
 from broker.common.display.formatting import short_serial
 from broker.common.display.health import is_listed_as_request
 from broker.common.errors import MalformedMessageError, PeerUnreachableError
@@ -187,7 +187,7 @@ def _check_docker_group(node: DoctorContext) -> Iterator[Finding]:
         yield Finding("containers", "warn", detail, hint)
 
 
-def _read_configs(node: DoctorContext) -> list[ServiceCertificateConfig]:
+def _read_configs(node: DoctorContext) -> list[ServiceDescription]:
     if node.membership is None:
         return []
     directory = service_files.find_directory(node.paths, node.membership.host)

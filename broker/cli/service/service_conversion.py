@@ -3,7 +3,6 @@
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
-import msgspec
 from msgspec.structs import replace
 
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
@@ -13,7 +12,12 @@ from broker.cli.service.root_helper import RootHelper
 from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.common.deploy.messages import Destination
-from broker.common.deploy.service import ServiceCertificateConfig, read_config, read_status
+from broker.common.deploy.service import (
+    SavedService,
+    ServiceDescription,
+    read_saved,
+    read_status,
+)
 from broker.common.host import service_files
 from broker.common.runtime.files import write_atomic_keep_group_read
 from broker.common.settings.sections import HookSettings
@@ -27,23 +31,23 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
     directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
     destinations: dict[str, Destination] = {}
     for file in sorted(directory.glob("*.json")):
-        original = read_config(directory, file.stem)
+        original = read_saved(directory, file.stem)
         if original is None or read_status(directory, file.stem).is_withdrawn:
             continue  # it does not work now either, and `cert list` says so
-        config = original
+        config = original.config
         if move.from_root and (config.place or config.destination.has_reload):
             destinations[config.label] = replace(config.destination, user=config.user or "root")
             config = replace(config, helper=helper.socket)
         elif obstacle := _find_place_obstacle(move, config):
             yield obstacle
         config = yield from _convert_command(move, config)
-        if config != original:
-            yield _build_edit_step(file, original, config)
+        if config != original.config:
+            yield _build_edit_step(file, original, SavedService(config, original.request))
     if destinations:
         yield from helper.build_install_steps(ACCOUNT, destinations)
 
 
-def _find_place_obstacle(move: UnitConversion, config: ServiceCertificateConfig) -> Obstacle | None:
+def _find_place_obstacle(move: UnitConversion, config: ServiceDescription) -> Obstacle | None:
     if not config.place or config.helper or Path(config.place).is_relative_to(move.ctx.home):
         return None
     show = move.ctx.format_command(f"cert show {config.label}")
@@ -52,8 +56,8 @@ def _find_place_obstacle(move: UnitConversion, config: ServiceCertificateConfig)
 
 
 def _convert_command(
-    move: UnitConversion, config: ServiceCertificateConfig
-) -> Generator[UndoableStep | Obstacle, None, ServiceCertificateConfig]:
+    move: UnitConversion, config: ServiceDescription
+) -> Generator[UndoableStep | Obstacle, None, ServiceDescription]:
     """Yield the grant that the COMMAND needs, or its obstacle. Return the new configuration."""
     command = conversion.strip_sudo(config.command) if config.command else ()
     if command and move.from_root and polkit.is_grantable(command):
@@ -67,9 +71,7 @@ def _convert_command(
     return config
 
 
-def _find_command_obstacle(
-    move: UnitConversion, config: ServiceCertificateConfig
-) -> Obstacle | None:
+def _find_command_obstacle(move: UnitConversion, config: ServiceDescription) -> Obstacle | None:
     ctx, item = move.ctx, f"service {config.label}"
     user = config.run_as or ctx.settings.node.hook_user
     edit = ctx.format_command(f"cert edit {config.label}")
@@ -84,11 +86,9 @@ def _find_command_obstacle(
     return None
 
 
-def _build_edit_step(
-    file: Path, original: ServiceCertificateConfig, config: ServiceCertificateConfig
-) -> UndoableStep:
+def _build_edit_step(file: Path, original: SavedService, changed: SavedService) -> UndoableStep:
     return UndoableStep(
         f"edit {file} for the user {ACCOUNT}",
-        lambda: write_atomic_keep_group_read(file, msgspec.json.encode(config)),
-        lambda: write_atomic_keep_group_read(file, msgspec.json.encode(original)),
+        lambda: write_atomic_keep_group_read(file, changed.encode()),
+        lambda: write_atomic_keep_group_read(file, original.encode()),
     )

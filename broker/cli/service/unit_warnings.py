@@ -4,13 +4,13 @@ import shlex
 from collections.abc import Iterator
 
 from broker.common.deploy import units
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.wire.problems import ProblemCode
 
 TIMEOUT_S = 10
 
 
-def find(config: ServiceCertificateConfig) -> Iterator[tuple[ProblemCode, str]]:
+def find(config: ServiceDescription) -> Iterator[tuple[ProblemCode, str]]:
     """Yield a warning for each unit that is not running, or that each revocation restarts."""
     try:
         states = units.show(config.destination.units, TIMEOUT_S)

@@ -1,11 +1,11 @@
 """The two files through which `certmesh cert` and the renewal worker manage a service certificate.
 
-The command writes `LABEL.json` with a new request ID. The worker carries out the request, and keeps
-`LABEL/status.json` current.
+The command writes `LABEL.json`, which has the fields of a `ServiceDescription` and of a new
+`CommandRequest`. The worker carries out the request, and keeps `LABEL/status.json` current.
 """
 
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 import msgspec
 
@@ -22,10 +22,15 @@ from broker.wire.replacement import ServiceSetup
 STATUS_FILE = "status.json"
 TRUST_RECORD_FILE, LOAD_RECORD_FILE = "trust-delivered", "loaded.json"
 """The worker's records of the CA and CRL files that a service has been given, and has loaded."""
+PROBE_WAIT_MS, HOOK_TIMEOUT_MS = 10_000, 30_000
 
 
-class ServiceCertificateConfig(msgspec.Struct, frozen=True):
-    """The configuration of one service certificate.
+class ServiceDescription(msgspec.Struct, frozen=True):
+    """The lasting settings of one service.
+
+    `cert add` starts from the entered form, which has only what its options say: `container` is
+    `[ENGINE:]NAME`, COMMAND is in `command` whoever runs it, and a wait that was not given is 0.
+    Only completed descriptions are stored.
 
     Attributes:
         label: The service name, which is also its guest label at the CA.
@@ -45,22 +50,15 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
         pkcs12: See `Destination`.
         created: See `Destination`.
         helper: The socket of the root helper, if that copies the files and reloads the unit.
-        request_id: Changes with each `cert add` and `cert renew`.
-        names: The names that this request asks for, unless they are granted already.
-        use: The use that this request asks for.
-        renew: This request asks for a new certificate even if none is due.
+        use: The use to ask for, if the service has no grant yet.
         more_units: See `Destination`.
         restart: See `Destination`.
         truststore: See `Destination`.
         root_command: `Destination.command`. The root helper uses its own record of it.
         container: See `Destination`. Without `root_command`, `restart` is set.
         engine: See `Destination`.
-        names_only: This request only asks for names, and disturbs nothing until it has them.
-        reset_crl_test: The sites, as PORT or NAME:PORT, that this request no longer requires to
-            refuse revoked clients.
-        require_crl_test: The sites, in the same form, that must refuse them.
+        require_crl_test: The sites, as PORT or NAME:PORT, that must refuse revoked clients.
         probe_interval_ms: The time between routine probes, or 0 for the default.
-        changed_at: When an operator last ran `cert add` for it, or 0 if that is not known.
     """
 
     label: Host
@@ -73,40 +71,56 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
     key: KeyType = "p256"
     dns_common_name: bool = False
     probes: tuple[Text, ...] = ()
-    probe_wait_ms: Count = 10_000
-    hook_timeout_ms: Count = 30_000
+    probe_wait_ms: Count = PROBE_WAIT_MS
+    hook_timeout_ms: Count = HOOK_TIMEOUT_MS
     unit: Text = ""
     pkcs12: bool = False
     created: Text = ""
     helper: Text = ""
-    request_id: Text = ""
-    names: tuple[Text, ...] = ()
     use: GuestUse | None = None
-    renew: bool = False
     more_units: tuple[Text, ...] = ()
     restart: bool = False
     truststore: bool = False
     root_command: tuple[Text, ...] = ()
     container: Text = ""
     engine: Text = ""
-    names_only: bool = False
-    reset_crl_test: tuple[Text, ...] = ()
     probe_interval_ms: Count = 0
-    changed_at: Count = 0
     require_crl_test: tuple[Text, ...] = ()
 
+    @classmethod
+    def start(cls, label: str) -> Self:
+        """Return the entered form of a `cert add` without options."""
+        return cls(label, probe_wait_ms=0, hook_timeout_ms=0)
+
+    def with_units(self, units: tuple[str, ...], *, restart: bool) -> Self:
+        first = units[0] if units else ""
+        return msgspec.structs.replace(self, unit=first, more_units=units[1:], restart=restart)
+
     @property
-    def options(self) -> Self:
-        """The lasting part of the configuration, without the request."""
+    def entered(self) -> Self:
+        """The entered form that leads to this description, with the values that --for chose."""
+        # A restarted container has other defaults, so its waits are always spelled out.
+        is_restarted = bool(self.container) and self.restart
+        has_probe_wait = bool(self.probes) if is_restarted else self.probe_wait_ms != PROBE_WAIT_MS
+        has_hook_timeout = is_restarted or self.hook_timeout_ms != HOOK_TIMEOUT_MS
         return msgspec.structs.replace(
             self,
-            request_id="",
-            names=(),
-            renew=False,
-            names_only=False,
-            reset_crl_test=(),
-            changed_at=0,
+            command=self.root_command or self.command,
+            root_command=(),
+            run_as="root" if self.root_command and not self.container else self.run_as,
+            container=self.container and f"{Path(self.engine).name}:{self.container}",
+            engine="",
+            restart=self.restart and bool(self.unit),
+            probe_wait_ms=self.probe_wait_ms if has_probe_wait else 0,
+            hook_timeout_ms=self.hook_timeout_ms if has_hook_timeout else 0,
+            created="",
+            helper="",
+            truststore=False,
         )
+
+    @property
+    def units(self) -> tuple[str, ...]:
+        return self.destination.units
 
     @property
     def has_reload(self) -> bool:
@@ -142,22 +156,59 @@ class ServiceCertificateConfig(msgspec.Struct, frozen=True):
     @property
     def setup(self) -> ServiceSetup:
         """What the key holders keep in case this host has to be replaced."""
+        entered = self.entered
         return ServiceSetup(
             has_copies=bool(self.place),
             user=self.user,
-            units=self.destination.units,
+            units=self.units,
             restart=self.restart,
             group_readable=self.group_readable,
             pkcs12=self.pkcs12,
             dns_common_name=self.dns_common_name,
             key=self.key,
             crl_reload=self.crl_reload,
-            has_command=bool(self.command or self.root_command),
-            run_as="root" if self.root_command and not self.container else self.run_as,
-            container=self.container and f"{Path(self.engine).name}:{self.container}",
+            has_command=bool(entered.command),
+            run_as=entered.run_as,
+            container=entered.container,
             probe_interval_ms=self.probe_interval_ms,
             require_crl_test=self.require_crl_test,
         )
+
+
+class CommandRequest(msgspec.Struct, frozen=True):
+    """What the last command asked the worker to do once.
+
+    Attributes:
+        request_id: Changes with each `cert add` and `cert renew`.
+        names: The names to ask for, unless they are granted already.
+        renew: Get a new certificate even if none is due.
+        names_only: Only ask for the names, and disturb nothing until they are granted.
+        reset_crl_test: The sites, as PORT or NAME:PORT, that no longer have to refuse revoked
+            clients.
+        changed_at: When an operator last ran `cert add`, or 0 if that is not known.
+    """
+
+    request_id: Text = ""
+    names: tuple[Text, ...] = ()
+    renew: bool = False
+    names_only: bool = False
+    reset_crl_test: tuple[Text, ...] = ()
+    changed_at: Count = 0
+
+
+class SavedService(NamedTuple):
+    """The contents of `LABEL.json`. Every release stores both parts in one flat object."""
+
+    config: ServiceDescription
+    request: CommandRequest
+
+    @classmethod
+    def decode(cls, raw: bytes) -> "SavedService":
+        return cls(decode_json(raw, ServiceDescription), decode_json(raw, CommandRequest))
+
+    def encode(self) -> bytes:
+        fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
+        return msgspec.json.encode(fields)
 
 
 class ServiceStatus(msgspec.Struct, frozen=True):
@@ -190,16 +241,27 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     is_paused: bool = False
 
 
-def read_config(directory: Path, label: str) -> ServiceCertificateConfig | None:
-    """Return a service's configuration, or None if its file is missing or corrupt."""
+def read_saved(directory: Path, label: str) -> SavedService | None:
+    """Return a service's file, or None if it is missing or corrupt."""
     try:
         raw = read_file_in_untrusted_directory(directory.resolve(), f"{label}.json")
-        return decode_json(raw, ServiceCertificateConfig)
+        return SavedService.decode(raw)
     except (OSError, MalformedMessageError):
         return None
 
 
-def list_configs(directory: Path, *, withdrawn: bool = False) -> list[ServiceCertificateConfig]:
+def read_config(directory: Path, label: str) -> ServiceDescription | None:
+    saved = read_saved(directory, label)
+    return saved.config if saved else None
+
+
+def read_request(directory: Path, label: str) -> CommandRequest:
+    """Return the last request, which is empty if the file is missing or corrupt."""
+    saved = read_saved(directory, label)
+    return saved.request if saved else CommandRequest()
+
+
+def list_configs(directory: Path, *, withdrawn: bool = False) -> list[ServiceDescription]:
     """Return the readable configurations of the services, or else of the withdrawn requests."""
     labels = sorted(file.stem for file in directory.glob("*.json") if is_dns_name(file.stem))
     chosen = (one for one in labels if read_status(directory, one).is_withdrawn == withdrawn)

@@ -10,7 +10,12 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.cli.node.certificates import read_last_deployment_result
 from broker.common.clock import wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig, read_status
+from broker.common.deploy.service import (
+    CommandRequest,
+    SavedService,
+    ServiceDescription,
+    read_status,
+)
 from broker.common.errors import NotFoundError, RenewalNotDueError
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.metrics import MetricsRecorder
@@ -87,8 +92,9 @@ class ServiceCertHarness:
 
     def configure(self, label: str = "wiki", **what: object) -> None:
         """Write the service's configuration file, as `certmesh cert add` does."""
-        config = ServiceCertificateConfig(label, **what)  # type: ignore[arg-type]  # any field of ServiceConfig
-        (self.directory / f"{label}.json").write_bytes(msgspec.json.encode(config))
+        once = {name: what.pop(name) for name in CommandRequest.__struct_fields__ if name in what}
+        saved = SavedService(ServiceDescription(label, **what), CommandRequest(**once))
+        (self.directory / f"{label}.json").write_bytes(saved.encode())
 
     def add(self, **what: object) -> str:
         """Do what `certmesh cert add` does, and return the error of the next iteration."""

@@ -13,7 +13,7 @@ from cryptography import x509
 from broker.cli.node.certificates import read_leaf_summary
 from broker.common.certfiles.ssh import parse_certificate
 from broker.common.clock import wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import PeerUnreachableError
 from broker.common.host import openssh, sshd
 from broker.common.host.service_files import SERVICES_DIR
@@ -44,7 +44,7 @@ class Member:
         self.mesh, self.atlas, self.node = mesh, mesh["atlas"], mesh["pi"]
         self.directory = self.node.broker.paths.certificates / SERVICES_DIR
         self.directory.mkdir()
-        config = ServiceCertificateConfig("wiki")
+        config = ServiceDescription("wiki")
         (self.directory / "wiki.json").write_bytes(msgspec.json.encode(config))
         grant = AuthorizeServiceCertificate("wiki", ("wiki.home.arpa",), None, "pi", "ann")
         self.atlas.ask(Service.CONSOLE, grant, GuestView)

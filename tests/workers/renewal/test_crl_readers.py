@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from workers.renewal.services import crl_readers
 from workers.renewal.services.trust_changes import TrustSummary, needs_reload
 
 LOADED, CURRENT = TrustSummary("ca", "old", 10, 20), TrustSummary("ca", "new", 10, 20)
-DOVECOT = ServiceCertificateConfig("mail", place="/tls", unit="dovecot")
+DOVECOT = ServiceDescription("mail", place="/tls", unit="dovecot")
 
 
 @pytest.fixture(autouse=True)

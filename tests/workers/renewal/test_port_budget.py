@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import SmallCA
 from tests.workers.renewal import deployment_helpers as helpers
@@ -39,9 +39,7 @@ def test_ten_services_on_a_web_port_never_wait():
 
 
 def test_mosquitto_is_quiet_on_any_port():
-    share = PortBudgetShare(
-        "tcp://127.0.0.1:1884", ServiceCertificateConfig("mqtt", unit="mosquitto")
-    )
+    share = PortBudgetShare("tcp://127.0.0.1:1884", ServiceDescription("mqtt", unit="mosquitto"))
     assert count_daily_connections({share: 1})[0] <= 4 * 24 + 1
 
 

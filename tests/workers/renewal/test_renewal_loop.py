@@ -16,7 +16,7 @@ import pytest
 from cryptography import x509
 
 from broker.common.certfiles.x509_fields import format_serial
-from broker.common.deploy.service import ServiceCertificateConfig, read_status
+from broker.common.deploy.service import ServiceDescription, read_status
 from broker.common.errors import (
     BusyError,
     DeadlineError,
@@ -422,7 +422,7 @@ def test_service_certificate_error_distinguishes_outdated_primary_from_missing_g
 
     directory = paths.certificates / SERVICES_DIR
     directory.mkdir()
-    (directory / "wiki.json").write_bytes(msgspec.json.encode(ServiceCertificateConfig("wiki")))
+    (directory / "wiki.json").write_bytes(msgspec.json.encode(ServiceDescription("wiki")))
     table = {("POST", "/v1/services/wiki/renew"): raise_not_found}
     with FakeNode(ca, table, mutual=True) as atlas, WorkQueueBroker(paths, ca) as broker:
         view = make_enrolled_node_view("nas")

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from broker.cli.node.certificates import read_leaf_summary
-from broker.common.deploy.service import ServiceCertificateConfig, read_status
+from broker.common.deploy.service import ServiceDescription, read_status
 from broker.common.host import service_files
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
@@ -170,7 +170,7 @@ def test_service_removed_during_renewal_is_skipped(
 ) -> None:
     harness.configure()
     removed = harness.directory / "zoo.json"
-    removed.write_bytes(msgspec.json.encode(ServiceCertificateConfig("zoo")))
+    removed.write_bytes(msgspec.json.encode(ServiceDescription("zoo")))
 
     def remove_service_then_sign(label: str, body: RenewServiceBody) -> IssuedCertificateChain:
         removed.unlink()

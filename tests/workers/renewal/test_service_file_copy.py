@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.settings.sections import Settings
@@ -33,7 +33,7 @@ def deliver(tmp_path, paths):
     environment = {"CERTMESH_LIVE_DIR": str(tmp_path / "live"), "CERTMESH_SERIAL": "01"}
 
     def deliver_to(directory, event="renewed"):
-        config = ServiceCertificateConfig("wiki", (), "", str(directory), "")
+        config = ServiceDescription("wiki", (), "", str(directory), "")
         hooks = ServiceHooks(paths, Settings(), Mock(), MetricsRecorder(), config, SharedReloads())
         return [run.output for run in hooks.run("deploy", event, environment) if run.failed]
 

@@ -11,7 +11,7 @@ from broker.cli.service import unit_warnings
 from broker.common.clock import boottime_ms
 from broker.common.deploy import units
 from broker.common.deploy.messages import DeployRequest, Destination
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
 from broker.wire.problems import ProblemCode
 from tests.support.mesh.in_process_mesh import install_fake_clock
@@ -274,7 +274,7 @@ def test_trust_files_are_always_copied_but_loaded_only_if_that_matters(
 
 def test_warnings_name_unchosen_restarts_and_a_unit_that_is_not_running(systemd):
     def find(**options):
-        return list(dict(unit_warnings.find(ServiceCertificateConfig("a", unit="app", **options))))
+        return list(dict(unit_warnings.find(ServiceDescription("a", unit="app", **options))))
 
     assert (find(), find(restart=True)) == ([ProblemCode.SERVICE_RESTARTS], [])
     systemd.properties["app"] = ("ActiveState=inactive", "CanReload=yes")

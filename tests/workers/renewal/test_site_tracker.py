@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import site_rows
 from broker.common.clock import wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.settings.probe_target import list_client_paths
 from broker.wire.deployments import DeploymentReport
@@ -55,12 +55,12 @@ class Service:
 
     def start(self, names=("a.lan",), probes=(PORT,), **options):
         self.store.load_live_certificate().sans = names
-        config = ServiceCertificateConfig("web", probes=probes, **options)
+        config = ServiceDescription("web", probes=probes, **options)
         self.tracker = SiteTracker(self.node, config, self.hooks)
 
-    def add(self, **options):
+    def add(self, reset_crl_test=(), **options):
         self.start(**options)
-        self.tracker.begin_cert_add()
+        self.tracker.begin_cert_add(reset_crl_test)
         return self.run()
 
     def step(self):

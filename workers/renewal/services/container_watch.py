@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from broker.common.clock import boottime_ms
 from broker.common.deploy.messages import DeployRequest, DeployResult
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.runtime.boot_id import boot_id
 from broker.common.units import compute_backoff_ms
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile
@@ -24,7 +24,7 @@ class ContainerWatch:
 
     def __init__(
         self,
-        config: ServiceCertificateConfig,
+        config: ServiceDescription,
         loaded: LoadRecordFile,
         send: Callable[[DeployRequest], DeployResult],
     ) -> None:

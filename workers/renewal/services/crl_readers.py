@@ -7,7 +7,7 @@ Whatever cannot be read or understood counts as reading one.
 import re
 from pathlib import Path
 
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 
 CONFIG_FILES = {"caddy": Path("/etc/caddy/Caddyfile"), "dovecot": Path("/etc/dovecot/dovecot.conf")}
 """The servers whose reload disconnects clients."""
@@ -24,7 +24,7 @@ _PLAIN_PATTERN = re.compile(r"[\w./@+-]*[\w.*@+-]*")
 _COMMENT = re.compile(r"^[ \t]*#.*", re.MULTILINE)
 
 
-def may_read_crl(config: ServiceCertificateConfig) -> bool:
+def may_read_crl(config: ServiceDescription) -> bool:
     is_preset = config.place and not config.root_command and "@" not in config.unit
     if config.require_crl_test or not is_preset:
         return True

@@ -16,7 +16,7 @@ from typing_extensions import override
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.files import list_names
 from broker.common.deploy.messages import Activity, DeployRequest, DeployResult
-from broker.common.deploy.service import TRUST_RECORD_FILE, ServiceCertificateConfig
+from broker.common.deploy.service import TRUST_RECORD_FILE, ServiceDescription
 from broker.common.duration import Duration
 from broker.common.host.service_files import CERTIFICATE_FILES, SERVICES_DIR, TRUST_FILES
 from broker.common.runtime.files import replace_file_without_fsync
@@ -43,14 +43,14 @@ class SharedReloads:
     def __init__(self) -> None:
         self._was_restarted: dict[str, bool] = {}
 
-    def note_copy(self, config: ServiceCertificateConfig) -> None:
+    def note_copy(self, config: ServiceDescription) -> None:
         for unit in list_units(config):
             self._was_restarted.pop(unit, None)
 
-    def note_reload(self, config: ServiceCertificateConfig) -> None:
+    def note_reload(self, config: ServiceDescription) -> None:
         self._was_restarted |= dict.fromkeys(list_units(config), config.restart)
 
-    def covers(self, config: ServiceCertificateConfig) -> bool:
+    def covers(self, config: ServiceDescription) -> bool:
         """Return whether a service's units have loaded all that was copied for them."""
         if config.root_command:
             return False
@@ -58,7 +58,7 @@ class SharedReloads:
         return all(self._was_restarted.get(unit) in enough for unit in list_units(config))
 
 
-def list_units(config: ServiceCertificateConfig) -> set[str]:
+def list_units(config: ServiceDescription) -> set[str]:
     """Return a service's units in one spelling. A container that is restarted counts as one."""
     if config.container and config.restart:
         return {f"{config.engine} {config.container}"}
@@ -74,7 +74,7 @@ class ServiceHooks(HookSet):
         settings: Settings,
         waiter: HookProcessWaiter,
         meter: MetricsRecorder,
-        config: ServiceCertificateConfig,
+        config: ServiceDescription,
         reloads: SharedReloads,
     ) -> None:
         super().__init__(paths, settings, waiter, meter)

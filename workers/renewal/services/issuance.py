@@ -8,7 +8,7 @@ from broker.common import errors
 from broker.common.certfiles.key_types import get_key_type
 from broker.common.certfiles.x509_fields import compute_sha256_fingerprint
 from broker.common.clock import wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.common.deploy.service import SavedService, ServiceDescription, ServiceStatus
 from broker.common.units import compute_due_time
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
@@ -40,16 +40,17 @@ class Issuance:
     def __init__(
         self,
         node: NodeContext,
-        config: ServiceCertificateConfig,
+        saved: SavedService,
         deployer: CertificateDeployer,
         status: ServiceStatus,
     ) -> None:
-        self._node, self._config, self._deployer = node, config, deployer
+        self._node, self._deployer = node, deployer
+        self._config, self._command = saved
         self._crl_file = node.paths.trust / CRL_FILE
-        is_requested = status.request_id != config.request_id
+        is_requested = status.request_id != saved.request.request_id
         self.refusal = "" if is_requested else status.refusal
         self.is_withdrawn = status.is_withdrawn and not is_requested
-        self.wants_names = bool(config.names) and (is_requested or status.wants_names)
+        self.wants_names = bool(saved.request.names) and (is_requested or status.wants_names)
         self.names_error: errors.MeshError | None = None
 
     def awaits_approval(self) -> bool:
@@ -59,7 +60,7 @@ class Issuance:
         self, issue: IssueCertificate, newest: LiveCertificate | None
     ) -> IssuedCertificateChain | None:
         """Ask for the requested names, and for a certificate unless `newest` already has them."""
-        names = self._config.names if self.wants_names else ()
+        names = self._command.names if self.wants_names else ()
         same = newest.serial if newest and _matches_key_type_and_cn(newest, self._config) else ""
         issued, self.names_error = None, None
         try:
@@ -67,7 +68,7 @@ class Issuance:
         except errors.RenewalNotDueError:
             pass
         except errors.MeshError as error:
-            if self._config.names_only and isinstance(error, REFUSALS):
+            if self._command.names_only and isinstance(error, REFUSALS):
                 self.refusal = format_error_with_hint(error)[: outcomes.DETAIL_LENGTH_MAX]
             elif newest is None or not set(names) <= set(newest.sans):
                 self.names_error = error
@@ -122,9 +123,7 @@ def _load_leaf(certificate: LiveCertificate) -> x509.Certificate:
     return x509.load_pem_x509_certificate(certificate.cert.read_bytes())
 
 
-def _matches_key_type_and_cn(
-    certificate: LiveCertificate, config: ServiceCertificateConfig
-) -> bool:
+def _matches_key_type_and_cn(certificate: LiveCertificate, config: ServiceDescription) -> bool:
     """Return whether a certificate's key type and common name match the service's settings."""
     leaf = _load_leaf(certificate)
     names = [name.value for name in leaf.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]

@@ -13,7 +13,7 @@ from pathlib import Path
 from broker.common.clock import boottime_ms
 from broker.common.deploy.service import (
     STATUS_FILE,
-    ServiceCertificateConfig,
+    SavedService,
     ServiceStatus,
     read_status,
 )
@@ -28,7 +28,6 @@ from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentReport, judge_report
 from broker.wire.hostname import is_dns_name
-from broker.wire.json_files import decode_json
 from broker.wire.node import Membership
 from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
@@ -201,8 +200,8 @@ class ServiceCertManager:
             return known[1]
         service = None
         try:
-            config = decode_json(Path(file).read_bytes(), ServiceCertificateConfig)
-            service = renewer.ServiceRenewer(self._node, self._directory, label, config)
+            saved = SavedService.decode(Path(file).read_bytes())
+            service = renewer.ServiceRenewer(self._node, self._directory, label, saved)
         except FileNotFoundError:
             pass  # just removed by `certmesh cert remove`
         except (MeshError, OSError) as error:

@@ -19,7 +19,7 @@ from broker.common.deploy.messages import (
     DeployResult,
     Reload,
 )
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services import container_watch, helper_client
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile
@@ -32,7 +32,7 @@ class Reloader:
     """Acts on the directory, and the units or the container, of one service."""
 
     def __init__(
-        self, config: ServiceCertificateConfig, directory: Path, waiter: HookProcessWaiter
+        self, config: ServiceDescription, directory: Path, waiter: HookProcessWaiter
     ) -> None:
         self._config = config
         self._waiter = waiter

@@ -12,7 +12,11 @@ from pathlib import Path
 from broker.common import errors
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import boottime_ms, wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus, read_status
+from broker.common.deploy.service import (
+    SavedService,
+    ServiceStatus,
+    read_status,
+)
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import compute_due_time
@@ -78,9 +82,9 @@ class ServiceRenewer:
         unsaved_report: The current report, if it could not be written to the status file.
     """
 
-    def __init__(
-        self, node: NodeContext, directory: Path, label: str, config: ServiceCertificateConfig
-    ) -> None:
+    def __init__(self, node: NodeContext, directory: Path, label: str, saved: SavedService) -> None:
+        config, request = saved
+        self._command = request
         self._node, self._directory, self._label, self._config = node, directory, label, config
         self._policy = node.settings.renewal
         self._config_file = directory / f"{label}.json"
@@ -94,11 +98,11 @@ class ServiceRenewer:
         self._state = DeploymentRecord()
         self._status = read_status(directory, label)
         self.unsaved_report: DeploymentReport | None = None
-        is_requested = self._status.request_id != config.request_id
-        kind = _Request.RENEW if config.renew else _Request.ADD
-        deploys = is_requested and (config.renew or not config.names_only)
+        is_requested = self._status.request_id != request.request_id
+        kind = _Request.RENEW if request.renew else _Request.ADD
+        deploys = is_requested and (request.renew or not request.names_only)
         self._pending = kind if deploys else _Request.NONE
-        self._issuance = Issuance(node, config, self._deployer, self._status)
+        self._issuance = Issuance(node, saved, self._deployer, self._status)
         self._revoked_serial = ""
         self._misses_revocations = False
         self._approval_polls = 0
@@ -277,7 +281,7 @@ class ServiceRenewer:
         deployer = self._deployer
         if request is _Request.ADD:
             self._hooks.begin_cert_add()
-            self._sites.begin_cert_add()
+            self._sites.begin_cert_add(self._command.reset_crl_test)
         deployer.repair_live_certificate(self._node.roots)
         if request is _Request.NONE:
             deployer.resume_interrupted_deployment()
@@ -383,8 +387,9 @@ class ServiceRenewer:
                 record,
                 faults,
                 lacks_crl=bool(self._trust.error),
+                changed_at=self._command.changed_at,
             ),
-            self._config.request_id,
+            self._command.request_id,
             self._issuance.wants_names,
             self._issuance.awaits_approval(),
             is_probing,

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from broker.common.deploy.service import (
     STATUS_FILE,
-    ServiceCertificateConfig,
+    ServiceDescription,
     ServiceStatus,
     read_status,
 )
@@ -47,12 +47,13 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 def build(
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     store: CertificateStore,
     record: DeploymentHealth | None,
     faults: list[Fault],
     *,
     lacks_crl: bool,
+    changed_at: int,
 ) -> DeploymentReport:
     """Combine the last deployment with the errors of the other tasks."""
     place = config.place or str(store.live_symlink_path)
@@ -62,7 +63,7 @@ def build(
         place=place,
         probes=config.probes,
         setup=config.setup,
-        changed_at=config.changed_at,
+        changed_at=changed_at,
     )
     if record is not None:
         report = replace(
@@ -90,7 +91,7 @@ def build(
 
 
 def describe_failure(
-    config: ServiceCertificateConfig, record: DeploymentHealth, *, is_paused: bool
+    config: ServiceDescription, record: DeploymentHealth, *, is_paused: bool
 ) -> str:
     """Describe a failed deployment, beginning with what clients get now."""
     text = _RESTORED[record.restored] + record.detail

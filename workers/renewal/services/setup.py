@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.host.addresses import is_local_address
 from broker.common.settings.probe_target import parse_tls_probe_target
 from workers.renewal import probe
@@ -22,7 +22,7 @@ def build_deployer(
     node: NodeContext,
     directory: Path,
     label: str,
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     hooks: ServiceHooks,
 ) -> CertificateDeployer:
     policy = replace(node.settings.renewal, probe=config.probes)

@@ -14,7 +14,7 @@ import msgspec
 from typing_extensions import override
 
 from broker.common.clock import boottime_ms
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import SITES_FILE, Site
 from broker.common.errors import MeshError
 from broker.common.runtime.files import replace_file_without_fsync, write_atomic
@@ -70,7 +70,7 @@ class SiteScheduler:
         paths: Paths,
         directory: Path,
         interval_ms: int,
-        config: ServiceCertificateConfig | None = None,
+        config: ServiceDescription | None = None,
     ) -> None:
         self._paths, self._config = paths, config
         self._file = directory / SITES_FILE

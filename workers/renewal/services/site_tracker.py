@@ -4,7 +4,7 @@ A reload can report success and change nothing, as in nginx when another site's 
 sites are therefore tested after each reload, and whenever the service starts or stops being served.
 """
 
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import Site, read_sites
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
@@ -22,9 +22,7 @@ ROUTINE_MS = 100_000
 class SiteTracker:
     """Tells the scheduler which sites a service has, and what has happened to them."""
 
-    def __init__(
-        self, node: NodeContext, config: ServiceCertificateConfig, hooks: ServiceHooks
-    ) -> None:
+    def __init__(self, node: NodeContext, config: ServiceDescription, hooks: ServiceHooks) -> None:
         self._node, self._config, self._hooks = node, config, hooks
         directory = node.paths.certificates / SERVICES_DIR / config.label
         self._scheduler = SiteScheduler(node.paths, directory, ROUTINE_MS, config)
@@ -64,10 +62,8 @@ class SiteTracker:
             else ""
         )
 
-    def begin_cert_add(self) -> None:
-        self._scheduler.store(
-            site_verdict.reset(self._scheduler.sites, self._config.reset_crl_test)
-        )
+    def begin_cert_add(self, reset_sites: tuple[str, ...]) -> None:
+        self._scheduler.store(site_verdict.reset(self._scheduler.sites, reset_sites))
         self._live_stamp = None
         self._note_reload()
 

@@ -12,7 +12,7 @@ import msgspec
 from cryptography import x509
 
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.settings.hooks import get_default_hook_events
 from broker.common.units import DAY_S
 from workers.renewal.services import crl_readers
@@ -43,7 +43,7 @@ def summarize(files: Mapping[str, bytes]) -> TrustSummary:
     return TrustSummary(authorities.hexdigest(), *_summarize_crls(files.get("crl.pem", b"")))
 
 
-def may_reload(config: ServiceCertificateConfig) -> bool:
+def may_reload(config: ServiceDescription) -> bool:
     """Return whether any change of these files reloads the service."""
     if config.crl_reload is not None:
         return config.crl_reload
@@ -52,7 +52,7 @@ def may_reload(config: ServiceCertificateConfig) -> bool:
 
 
 def needs_reload(
-    config: ServiceCertificateConfig, loaded: TrustSummary, current: TrustSummary, now: int
+    config: ServiceDescription, loaded: TrustSummary, current: TrustSummary, now: int
 ) -> bool:
     """Return whether a service that has `loaded` must load the `current` files."""
     if loaded == current or not may_reload(config):

@@ -13,6 +13,7 @@ from broker.common.deploy.service import (
     LOAD_RECORD_FILE,
     STATUS_FILE,
     TRUST_RECORD_FILE,
+    CommandRequest,
     ServiceStatus,
     list_configs,
 )
@@ -40,7 +41,7 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
     leave.leave_without_notifying_ca(ctx, keeps_services=bool(services))
     for service, config, grant in zip(services, configs, grants, strict=True):
         ensure_private_directory(ctx.paths.certificates)
-        service.submit(replace(config.options, use=None))
+        service.submit(replace(config, use=None), CommandRequest())
         for name, content in records[service.label].items():
             write_atomic(service.path / name, content)
         report = DeploymentReport(service.label, "unknown", verdict="waiting", detail=UNGRANTED)

@@ -10,7 +10,7 @@ from broker.cli.commands.cert.services import protected_sites
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import read_leaf_summary, read_leaf_use
 from broker.cli.node.confirm_mesh_destruction import load_own_membership
-from broker.common.deploy.service import ServiceCertificateConfig, list_configs
+from broker.common.deploy.service import ServiceDescription, list_configs, read_request
 from broker.common.display.proxy_configs import get_certificate_directory, get_service_label
 from broker.common.errors import MeshError
 from broker.common.host import service_files
@@ -58,16 +58,16 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
     return ProxyService(label, get_certificate_directory(label))
 
 
-def _read_server_names(directory: Path, config: ServiceCertificateConfig) -> tuple[str, ...]:
+def _read_server_names(directory: Path, config: ServiceDescription) -> tuple[str, ...]:
     """Return the certificate's names, or the requested ones while there is no certificate."""
     file = directory / config.label / "live" / "cert.pem"
     with suppress(MeshError, OSError):
         names = read_leaf_summary(file).names
         return tuple(names) if read_leaf_use(file) == "server" else ()
-    return () if config.use == "client" else config.names
+    return () if config.use == "client" else read_request(directory, config.label).names
 
 
-def _reaches_proxy(config: ServiceCertificateConfig, proxy: str, port: int) -> bool:
+def _reaches_proxy(config: ServiceDescription, proxy: str, port: int) -> bool:
     """Return whether the service reloads this proxy, or checks the port on which it listens."""
     ports = {parse_tls_probe_target(probe).port for probe in config.probes}
     if port in ports and not config.unit:  # a container or script can have any name
@@ -78,7 +78,7 @@ def _reaches_proxy(config: ServiceCertificateConfig, proxy: str, port: int) -> b
     return proxy in re.findall(r"\w+", " ".join(reload))
 
 
-def _find_unused_label(usual: str, configs: list[ServiceCertificateConfig]) -> str:
+def _find_unused_label(usual: str, configs: list[ServiceDescription]) -> str:
     """A `cert add` with an existing label would replace that service's options."""
     labels, places = {one.label for one in configs}, {one.place for one in configs}
     return next(

@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from broker.common.deploy import add_command
+from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import format_duration_exact
 from broker.common.errors import NameNotAllowedError
 from broker.common.settings.probe_target import parse_tls_probe_target
@@ -177,7 +179,7 @@ def _iter_early_copies(host: LostHost, services: Sequence[str]) -> Iterator[Repl
         servers = set(filter(None, (*units, setup.container)))
         if shared := servers & reloaded:
             note = f"only the files, because {min(shared)} needs all of its certificates at once"
-            yield _on_host("cert", "add", service, *_list_file_options(report, setup), note=note)
+            yield _on_host(*add_command.list_words(_describe_files(report, setup)), note=note)
         reloaded |= servers
 
 
@@ -230,7 +232,8 @@ def _iter_check_steps(had: Duties) -> Iterator[ReplacementStep]:
     if not had.check:
         return
     words = ["trust", "check", "--enable"]
-    words += _list_options({"--listen": had.check_listen})
+    if had.check_listen:
+        words += ("--listen", had.check_listen)
     note = "if the proxy's configuration is lost, add --for and its options"
     if _has_machine_address(f"tcp://{had.check_listen}"):
         note = f"replace the address if it has changed; {note}"
@@ -260,45 +263,37 @@ def _build_grant(
 
 
 def _build_deployment(service: str, report: DeploymentReport | None) -> ReplacementStep:
-    words = ["cert", "add", service]
     if report is None or (setup := report.setup) is None:
-        return _on_host(
-            *words, note="its options were not reported; add --for, or --to and --reload"
-        )
-    words += _list_file_options(report, setup)
-    words += _list_options({"--run-as": setup.run_as, "--container": setup.container})
-    if setup.crl_reload is not None:
-        words.append("--crl-reload" if setup.crl_reload else "--no-crl-reload")
-    words += _repeat("--restart" if setup.restart else "--reload", setup.units)
-    words += _repeat("--probe", report.probes)
-    if setup.probe_interval_ms:
-        words += ("--probe-interval", format_duration_exact(setup.probe_interval_ms))
-    words += _repeat("--require-crl-test", setup.require_crl_test)
+        note = "its options were not reported; add --for, or --to and --reload"
+        return _on_host("cert", "add", service, note=note)
+    entered = msgspec.structs.replace(
+        _describe_files(report, setup).with_units(setup.units, restart=setup.restart),
+        run_as=setup.run_as,
+        container=setup.container,
+        crl_reload=setup.crl_reload,
+        probes=report.probes,
+        probe_interval_ms=setup.probe_interval_ms,
+        require_crl_test=setup.require_crl_test,
+    )
     notes = []
     if any(map(_has_machine_address, report.probes)):
         notes.append("replace the address in --probe if it has changed")
     if setup.has_command:
         notes.append("append its reload command: -- COMMAND")
-    return _on_host(*words, note="; ".join(notes))
+    return _on_host(*add_command.list_words(entered), note="; ".join(notes))
 
 
-def _list_file_options(report: DeploymentReport, setup: ServiceSetup) -> list[str]:
+def _describe_files(report: DeploymentReport, setup: ServiceSetup) -> ServiceDescription:
     """Return the options of `cert add` that decide which files there are, and who reads them."""
-    values = {
-        "--to": report.place if setup.has_copies else "",
-        "--user": setup.user,
-        "--key": "" if setup.key == "p256" else setup.key,
-    }
-    flags = {
-        "--group-readable": setup.group_readable,
-        "--pkcs12": setup.pkcs12,
-        "--dns-common-name": setup.dns_common_name,
-    }
-    return [*_list_options(values), *(flag for flag, is_set in flags.items() if is_set)]
-
-
-def _list_options(values: dict[str, str]) -> list[str]:
-    return [word for option, value in values.items() if value for word in (option, value)]
+    return msgspec.structs.replace(
+        ServiceDescription.start(report.label),
+        place=report.place if setup.has_copies else "",
+        user=setup.user,
+        key=setup.key,
+        group_readable=setup.group_readable,
+        pkcs12=setup.pkcs12,
+        dns_common_name=setup.dns_common_name,
+    )
 
 
 def _has_machine_address(probe: str) -> bool:

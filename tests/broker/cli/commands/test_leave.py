@@ -18,7 +18,7 @@ from broker.cli.commands.leave.cleanup import (
 )
 from broker.cli.service import root_helper
 from broker.cli.service.unit import ROOT_VARIABLE, build_systemd_unit
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.runtime.exit_codes import Exit
@@ -110,7 +110,7 @@ def test_leave_removes_the_root_helper_and_names_the_copies_that_stay(
 ) -> None:
     monkeypatch.setenv(ROOT_VARIABLE, str(tmp_path / "root"))
     monkeypatch.setattr(root_helper, "run_system_command", lambda _command: "")
-    config = ServiceCertificateConfig("wiki", place="/srv/wiki/tls")
+    config = ServiceDescription("wiki", place="/srv/wiki/tls")
     services = member_node_paths.certificates / SERVICES_DIR
     services.mkdir()
     (services / "wiki.json").write_bytes(msgspec.json.encode(config))
@@ -388,7 +388,7 @@ def test_question_names_the_services_that_it_revokes(
     member_node_paths: Paths, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (services := member_node_paths.certificates / SERVICES_DIR).mkdir()
-    (services / "wiki.json").write_bytes(msgspec.json.encode(ServiceCertificateConfig("wiki")))
+    (services / "wiki.json").write_bytes(msgspec.json.encode(ServiceDescription("wiki")))
     monkeypatch.setattr("broker.cli.terminal.prompt.ask_yes_no", ask := Mock(return_value=False))
     assert certmesh("leave").status == Exit.FAILED
     assert "revokes the certificates of these services: wiki." in ask.call_args.args[1]

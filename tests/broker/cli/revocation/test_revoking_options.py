@@ -11,7 +11,7 @@ from broker.cli.commands.ssh import revoke as ssh_revoke
 from broker.cli.revocation import enforcement as cli_enforcement
 from broker.cli.revocation import options as revoking
 from broker.cli.root_command import root
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import CommandRequest, ServiceDescription
 from broker.common.display import revocation_report
 from broker.common.duration import Duration
 from broker.common.runtime.exit_codes import Exit
@@ -233,7 +233,7 @@ def test_verifiers_share_one_time_limit(real_mesh, certmesh, monkeypatch, comman
 @pytest.fixture
 def wiki(tmp_path, monkeypatch):
     service = ServiceFiles("atlas", tmp_path / "services", "wiki")
-    service.submit(ServiceCertificateConfig(label="wiki"))
+    service.submit(ServiceDescription(label="wiki"), CommandRequest())
     monkeypatch.setattr(ServiceFiles, "open", lambda *_: service)
     return service
 

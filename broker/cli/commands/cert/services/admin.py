@@ -96,9 +96,10 @@ def _find_row(
     if host in {"", local.host} and name in local.list_labels():
         (row,) = certs.build_rows(ctx, local, [name])
         sites = site_rows.list_for_service(ctx.paths, ctx.settings, local.directory / name)
-        if config := replace(local, label=name).read_config():
+        service = replace(local, label=name)
+        if config := service.read_config():
             config = saved_options.read_from_root(ctx, config) or config
-            names = row["names"] or config.names
+            names = row["names"] or service.read_request().names
             row["add_command"] = saved_options.format_add_command(ctx, config, names)
         return {key: row[key] for key in row if key != "served"} | {"host": local.host}, sites
     rows = [r for r in _fetch_rows(api) if r["service"] == name and host in {"", r["host"]}]

@@ -19,9 +19,12 @@ from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import (
-    ServiceCertificateConfig,
+    CommandRequest,
+    SavedService,
+    ServiceDescription,
     ServiceStatus,
     read_config,
+    read_request,
     read_status,
 )
 from broker.common.display import vocabulary
@@ -76,8 +79,11 @@ class ServiceFiles(msgspec.Struct, frozen=True):
     def list_labels(self) -> list[str]:
         return sorted(f.stem for f in self.directory.glob("*.json") if is_dns_name(f.stem))
 
-    def read_config(self) -> ServiceCertificateConfig | None:
+    def read_config(self) -> ServiceDescription | None:
         return read_config(self.directory, self.label)
+
+    def read_request(self) -> CommandRequest:
+        return read_request(self.directory, self.label)
 
     def read_status(self) -> ServiceStatus:
         return read_status(self.directory, self.label)
@@ -92,16 +98,21 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         """Return whether the live certificate is for a `server` or a `client`, or "" if unknown."""
         return read_leaf_use(self.path / "live" / "cert.pem")
 
-    def submit(self, config: ServiceCertificateConfig) -> ServiceCertificateConfig:
-        """Save a configuration as a new request to the node, and return it with its ID."""
-        config = replace(config, request_id=secrets.token_hex(8))
+    def submit(self, config: ServiceDescription, request: CommandRequest) -> CommandRequest:
+        """Hand a request to the node, and return it with its new ID."""
+        request = replace(request, request_id=secrets.token_hex(8))
         _ensure_directory(self.directory)
         _ensure_directory(self.path)
-        self.save(config)
-        return config
+        self.save(config, request)
+        return request
 
-    def save(self, config: ServiceCertificateConfig) -> None:
-        write_atomic_keep_group_read(self.config_file, msgspec.json.encode(config))
+    def save(self, config: ServiceDescription, request: CommandRequest) -> None:
+        write_atomic_keep_group_read(self.config_file, SavedService(config, request).encode())
+
+    def submit_and_wait(
+        self, ctx: CLIContext, config: ServiceDescription, request: CommandRequest
+    ) -> ServiceStatus | None:
+        return self.wait(ctx, config, self.submit(config, request))
 
     def delete(self, ctx: CLIContext, *, keep_files: bool) -> str:
         """Undo `cert add` on this host. Return the directory whose copies were deleted, or ""."""
@@ -148,12 +159,14 @@ class ServiceFiles(msgspec.Struct, frozen=True):
             )
         return reply.changed
 
-    def wait(self, ctx: CLIContext, config: ServiceCertificateConfig) -> ServiceStatus | None:
+    def wait(
+        self, ctx: CLIContext, config: ServiceDescription, request: CommandRequest
+    ) -> ServiceStatus | None:
         """Wait for the node to carry out a request. Return None if it has not answered in time."""
 
         def read_answer(*, approved: bool) -> ServiceStatus | None:
             status = self.read_status()
-            is_answer = status.request_id == config.request_id and not status.is_probing
+            is_answer = status.request_id == request.request_id and not status.is_probing
             return status if is_answer and not (approved and status.awaits_approval) else None
 
         timeout_ms = REQUEST_TIMEOUT_MS + (config.probe_wait_ms if config.probes else 0)
@@ -237,11 +250,12 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
             hint=f"fix that, and run the line from {ctx.format_command(f'cert show {label}')}",
         )
     before = after = earlier.report
+    request = service.read_request()
     if not dry_run:
-        names = config.names if earlier.wants_names else ()
-        config = service.submit(replace(config, renew=True, names=names))
+        names = request.names if earlier.wants_names else ()
+        request = service.submit(config, replace(request, renew=True, names=names))
     if wait and not dry_run:
-        status = service.wait(ctx, config)
+        status = service.wait(ctx, config, request)
         after = status.report if status else before
         if after.serial == before.serial or after.state not in {"served", "installed", "stale"}:
             error = build_incomplete_error(ctx, f"{label} was not renewed", status)

@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Sequence
-from pathlib import Path
+from typing import NamedTuple
 
 import click
 from click.core import ParameterSource
@@ -11,18 +11,38 @@ from msgspec.structs import replace
 from broker.cli.commands.cert.services.container import RESTART_WAIT
 from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.containers import Container
+from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import Site
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
 from broker.wire.problems import ProblemCode
 from broker.wire.replacement import REQUIRED_SITES_MAX
 
 
+class ServiceChange(NamedTuple):
+    """What `cert add` or `cert edit` asks for, besides the description.
+
+    Attributes:
+        keeps_setup: The directory and the root helper stay as they are.
+        keeps_command: COMMAND was read from the node's file, so root must not grant it anything.
+    """
+
+    names: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+    reset_crl_test: tuple[str, ...] = ()
+    share: bool = False
+    preset: str | None = None
+    container: Container | None = None
+    is_edit: bool = False
+    keeps_setup: bool = False
+    keeps_command: bool = False
+
+
 def require_still_deployed(
-    config: ServiceCertificateConfig,
-    previous: ServiceCertificateConfig | None,
+    config: ServiceDescription,
+    previous: ServiceDescription | None,
     leaf: LeafSummary | None,
-    removed: Sequence[str],
+    change: ServiceChange,
 ) -> None:
     """Raise a usage error if a certificate with other names would not reach the service.
 
@@ -34,7 +54,7 @@ def require_still_deployed(
     is_reduced = previous.place not in {"", config.place} or (
         previous.has_reload and not config.has_reload
     )
-    if (removed and is_reduced) or (is_ended and not set(config.names) <= set(leaf.names)):
+    if (change.removed and is_reduced) or (is_ended and not set(change.names) <= set(leaf.names)):
         raise click.UsageError(
             f"with these options, the new certificate would not reach {config.label}; to change "
             f"its names, use certmesh cert edit {config.label} with --add-name or --remove-name"
@@ -42,25 +62,25 @@ def require_still_deployed(
 
 
 def require_known_sites(
-    config: ServiceCertificateConfig,
-    previous: ServiceCertificateConfig | None,
+    config: ServiceDescription,
+    previous: ServiceDescription | None,
     leaf: LeafSummary | None,
+    change: ServiceChange,
     recorded: Sequence[Site] = (),
-    removed: Sequence[str] = (),
 ) -> None:
     """Raise a usage error if an option of the CRL test names a site that it cannot apply to."""
-    names = (*config.names, *(leaf.names if leaf else ()))
+    names = (*change.names, *(leaf.names if leaf else ()))
     if len(config.require_crl_test) > REQUIRED_SITES_MAX:
         raise click.UsageError(
             f"--require-crl-test takes at most {REQUIRED_SITES_MAX} sites; name a whole port"
         )
-    kept = _list_sites(config.probes, [name for name in names if name not in removed])
-    _require_effective_resets(config, kept, recorded)
+    kept = _list_sites(config.probes, [name for name in names if name not in change.removed])
+    _require_effective_resets(config, change.reset_crl_test, kept, recorded)
     current = _list_choices(_list_sites(config.probes, names))
     former = _list_choices([*_list_sites(previous.probes if previous else (), names), *recorded])
     for option, given, sites in (
         ("--require-crl-test", config.require_crl_test, current),
-        ("--reset-crl-test", config.reset_crl_test, current | former),
+        ("--reset-crl-test", change.reset_crl_test, current | former),
     ):
         if unknown := set(given) - sites:
             advice = f"choose from {', '.join(sorted(sites))}" if sites else "it has no --probe"
@@ -70,11 +90,14 @@ def require_known_sites(
 
 
 def _require_effective_resets(
-    config: ServiceCertificateConfig, kept: Sequence[Site], recorded: Sequence[Site]
+    config: ServiceDescription,
+    resets: Sequence[str],
+    kept: Sequence[Site],
+    recorded: Sequence[Site],
 ) -> None:
     """The worker resets first, so a requirement wins where both options mean a site."""
     required = {site.label for site in kept if site.is_among(config.require_crl_test)}
-    for reset in config.reset_crl_test:
+    for reset in resets:
         meant = {site.label for site in (*kept, *recorded) if site.is_among([reset])}
         if meant and meant <= required:
             raise click.UsageError(
@@ -96,10 +119,10 @@ def _list_choices(sites: Sequence[Site]) -> set[str]:
 
 
 def confirm_omissions(
-    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig
+    ctx: CLIContext, config: ServiceDescription, previous: ServiceDescription
 ) -> None:
     """Ask before dropping an option that may just be forgotten. A script only gets the warning."""
-    defaults = ServiceCertificateConfig(config.label)
+    defaults = ServiceDescription(config.label)
     if previous.container and previous.restart:
         defaults = replace(defaults, hook_timeout_ms=RESTART_WAIT.ms)
         if previous.probes:
@@ -133,8 +156,8 @@ def list_given_options() -> set[str]:
 
 
 def keep_probes(
-    config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
-) -> ServiceCertificateConfig:
+    config: ServiceDescription, previous: ServiceDescription | None
+) -> ServiceDescription:
     """Go on probing a service whose deployment ends, so that its stale certificate is noticed."""
     if previous is None or config.probes or config.place or config.has_reload or not previous.place:
         return config
@@ -144,13 +167,14 @@ def keep_probes(
 
 
 def list_changes(
-    before: ServiceCertificateConfig,
-    after: ServiceCertificateConfig,
+    before: ServiceDescription,
+    after: ServiceDescription,
     names_before: Sequence[str],
     names_after: Sequence[str],
+    change: ServiceChange,
 ) -> list[str]:
     """Return one line for each option whose value differs."""
-    if not after.reset_crl_test:  # an omitted requirement persists
+    if not change.reset_crl_test:  # an omitted requirement persists
         after = replace(after, require_crl_test=after.require_crl_test or before.require_crl_test)
     old, new = _format_options(before, names_before), _format_options(after, names_after)
     return [
@@ -160,9 +184,9 @@ def list_changes(
     ]
 
 
-def _format_options(config: ServiceCertificateConfig, names: Sequence[str]) -> dict[str, str]:
-    units, flag = ", ".join(config.destination.units), {True: "on", False: "off", None: "default"}
-    interval_ms = config.probe_interval_ms
+def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[str, str]:
+    units, flag = ", ".join(config.units), {True: "on", False: "off", None: "default"}
+    interval_ms, entered = config.probe_interval_ms, config.entered
     return {
         "--name": ", ".join(names),
         "--to": config.place,
@@ -179,7 +203,7 @@ def _format_options(config: ServiceCertificateConfig, names: Sequence[str]) -> d
         "--probe-interval": f"{interval_ms / 1000:g}s" if interval_ms else "default",
         "--require-crl-test": ", ".join(config.require_crl_test),
         "--hook-timeout": f"{config.hook_timeout_ms / 1000:g}s",
-        "--run-as": "root" if config.root_command and not config.container else config.run_as,
-        "--container": config.container and f"{Path(config.engine).name}:{config.container}",
-        "COMMAND": shlex.join(config.command or config.root_command),
+        "--run-as": entered.run_as,
+        "--container": entered.container,
+        "COMMAND": shlex.join(entered.command),
     }

@@ -5,7 +5,6 @@ import re
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import click
 from msgspec.structs import replace
@@ -18,7 +17,7 @@ from broker.cli.service import root_helper
 from broker.common.deploy import container_lookup, containers, units
 from broker.common.deploy.containers import Container, PublishedPort
 from broker.common.deploy.messages import Destination
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import ConflictError, ForbiddenError
 from broker.common.host import listeners
@@ -29,16 +28,18 @@ SELINUX = Path("/sys/fs/selinux/enforce")
 _NAME = re.compile(r"(?:(docker|podman):)?([A-Za-z0-9][A-Za-z0-9_.-]{0,252})")
 
 
-def fill_in(ctx: CLIContext, options: dict[str, Any], preset: str | None) -> Container:
-    """Inspect the container, and set the options of `cert add` that follow from it."""
-    if preset or options["unit"] or options["run_as"]:
+def fill_in(
+    ctx: CLIContext, entered: ServiceDescription, preset: str | None
+) -> tuple[ServiceDescription, Container]:
+    """Inspect the container, and add the settings that follow from it."""
+    if preset or entered.unit or entered.run_as:
         raise click.UsageError(
             "--container cannot be used with --for, --reload, --restart or --run-as; it restarts "
             "the container, or runs COMMAND in it"
         )
-    engines, name = _parse_name(options["container"])
-    command = options["command"]
-    certs.check_label(options["label"])
+    engines, name = _parse_name(entered.container)
+    command = entered.command
+    certs.check_label(entered.label)
     with run_as_root_if_started_as_root() as is_root:
         if not is_root:
             raise ForbiddenError(
@@ -46,30 +47,30 @@ def fill_in(ctx: CLIContext, options: dict[str, Any], preset: str | None) -> Con
                 hint="repeat the command with sudo on the container's host; for rootless Docker "
                 "or Podman, follow the manual's recipe for rootless Podman",
             )
-        recorded = _read_description(ctx, options["label"])
+        recorded = _read_description(ctx, entered.label)
         engine, container = container_lookup.find(engines, name, recorded)
         if not command:
             _require_restartable(engine, container)
-        probes = tuple(dict.fromkeys(_locate_probe(container, url) for url in options["probes"]))
+        probes = tuple(dict.fromkeys(_locate_probe(container, url) for url in entered.probes))
         if not command:
             _require_fixed_ports(container, probes)
-        if options["user"]:
-            user = container_user.resolve(engine, container, options["user"])
+        if entered.user:
+            user = container_user.resolve(engine, container, entered.user)
         else:
             program = _find_program(container, probes)
             user = container_user.choose(engine, container, program, recorded)
-    options.update(container=container.plain_name, engine=engine, restart=not command)
-    options.update(root_command=command, command=(), user=user, probes=probes)
+    config = replace(entered, container=container.plain_name, engine=engine, restart=not command)
+    config = replace(config, root_command=command, command=(), user=user, probes=probes)
     if not command:
-        options["hook_timeout"] = options["hook_timeout"] or RESTART_WAIT
+        config = replace(config, hook_timeout_ms=config.hook_timeout_ms or RESTART_WAIT.ms)
         if probes:
-            options["probe_wait"] = options["probe_wait"] or RESTART_WAIT
-    return container
+            config = replace(config, probe_wait_ms=config.probe_wait_ms or RESTART_WAIT.ms)
+    return config, container
 
 
 def keep_owner(
-    config: ServiceCertificateConfig, previous: ServiceCertificateConfig, container: Container
-) -> ServiceCertificateConfig:
+    config: ServiceDescription, previous: ServiceDescription, container: Container
+) -> ServiceDescription:
     """Keep a repeated line from giving the key to a user to whom it did not give it before."""
     if previous.container and container_user.is_plain_default(container, previous.user):
         return replace(config, user=previous.user)
@@ -77,8 +78,8 @@ def keep_owner(
 
 
 def keep_addresses(
-    config: ServiceCertificateConfig, previous: ServiceCertificateConfig, container: Container
-) -> ServiceCertificateConfig:
+    config: ServiceDescription, previous: ServiceDescription, container: Container
+) -> ServiceDescription:
     """Probe each port at its known address while the engine cannot say where it is published."""
     is_located = container.state.status == "running" or container.published_ports
     if is_located or previous.container != config.container:
@@ -155,7 +156,7 @@ def _find_moving_port(container: Container, probes: Sequence[str]) -> PublishedP
     return next((one for one in container.moving_ports if one.port in ports), None)
 
 
-def build_instructions(config: ServiceCertificateConfig, container: Container) -> Instructions:
+def build_instructions(config: ServiceDescription, container: Container) -> Instructions:
     """Return the Compose lines that the container lacks. They are empty if its mounts are right."""
     if not container.id:
         return Instructions("")
@@ -181,7 +182,7 @@ def build_instructions(config: ServiceCertificateConfig, container: Container) -
     )
 
 
-def print_notes(ctx: CLIContext, config: ServiceCertificateConfig, container: Container) -> None:
+def print_notes(ctx: CLIContext, config: ServiceDescription, container: Container) -> None:
     """Say what will happen to the container, before the command waits for its port."""
     name, notes = config.container, []
     if container.state.status not in {"running", "restarting"}:
@@ -206,7 +207,7 @@ def print_notes(ctx: CLIContext, config: ServiceCertificateConfig, container: Co
 
 def _describe_restart(
     ctx: CLIContext,
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     container: Container,
     program: container_program.Process | None,
 ) -> str:
@@ -222,7 +223,7 @@ def _describe_restart(
     return text
 
 
-def _describe_unprobed_ports(config: ServiceCertificateConfig, container: Container) -> str:
+def _describe_unprobed_ports(config: ServiceDescription, container: Container) -> str:
     published = {one.port for one in container.published_ports}
     targets = map(parse_tls_probe_target, config.probes)
     if not published or any(one.port in published or one.host != LOCAL_HOST for one in targets):

@@ -12,7 +12,7 @@ from broker.cli.context import CLIContext
 from broker.common.deploy import commands, containers, units
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.host.service_files import resolve_user_and_group
 
 _ENTRY = re.compile(r"(?m)^([^:\n]+):[^:\n]*:([0-9]{1,10}):")
@@ -57,9 +57,7 @@ def resolve(engine: str, container: Container, owner: str) -> str:
         ) from None
 
 
-def describe_doubt(
-    ctx: CLIContext, config: ServiceCertificateConfig, program: Process | None
-) -> str:
+def describe_doubt(ctx: CLIContext, config: ServiceDescription, program: Process | None) -> str:
     """Return why the program may be unable to read its key, or ""."""
     uid, _ = resolve_user_and_group(config.user)
     edit = ctx.format_command(f"cert edit {config.label}")

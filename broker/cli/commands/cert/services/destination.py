@@ -20,7 +20,7 @@ from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_
 from broker.cli.service.unit import build_systemd_unit, is_systemd_running
 from broker.common.deploy import files, programs
 from broker.common.deploy.messages import Destination
-from broker.common.deploy.service import ServiceCertificateConfig, list_configs
+from broker.common.deploy.service import ServiceDescription, list_configs
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
 from broker.common.host.service_files import (
     SERVICES_DIR,
@@ -32,8 +32,8 @@ from broker.wire.problems import ProblemCode
 
 
 def plan(
-    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
-) -> tuple[ServiceCertificateConfig, list[UndoableStep]]:
+    ctx: CLIContext, config: ServiceDescription, previous: ServiceDescription | None
+) -> tuple[ServiceDescription, list[UndoableStep]]:
     """Return the completed configuration, and the steps for `apply` that prepare this host for it.
 
     The node can write `previous`, so nothing in it decides what root does.
@@ -73,8 +73,8 @@ def apply(ctx: CLIContext, steps: Sequence[UndoableStep]) -> None:
 
 
 def _plan_with_helper(
-    ctx: CLIContext, config: ServiceCertificateConfig, recorded: Destination | None, node_user: str
-) -> tuple[ServiceCertificateConfig, list[UndoableStep]]:
+    ctx: CLIContext, config: ServiceDescription, recorded: Destination | None, node_user: str
+) -> tuple[ServiceDescription, list[UndoableStep]]:
     for unit in config.destination.units:
         _check_unit_exists(unit)
     root_helper.check_user_cannot_change_program(node_user)
@@ -96,8 +96,8 @@ def _check_owner_exists(owner: str) -> None:
 
 
 def _prepare_root_command(
-    config: ServiceCertificateConfig, node_user: str, *, is_root: bool
-) -> ServiceCertificateConfig:
+    config: ServiceDescription, node_user: str, *, is_root: bool
+) -> ServiceDescription:
     if config.root_command or config.container:
         _check_root_can_run_commands(node_user, is_root=is_root)
     if config.root_command and not config.container:
@@ -135,7 +135,7 @@ def _resolve_command(command: tuple[str, ...]) -> tuple[str, ...]:
     return command
 
 
-def _may_write_truststore(config: ServiceCertificateConfig, earlier: Destination | None) -> bool:
+def _may_write_truststore(config: ServiceDescription, earlier: Destination | None) -> bool:
     """Return whether to deliver a trust store. One that the operator made is never replaced."""
     is_ours = earlier is not None and earlier.truststore and earlier.directory == config.place
     return config.pkcs12 and (is_ours or not os.path.lexists(Path(config.place, files.TRUSTSTORE)))
@@ -151,7 +151,7 @@ def _check_unit_exists(unit: str) -> None:
 
 
 def _check_node_can_deploy_alone(
-    config: ServiceCertificateConfig, node_user: str, *, is_root: bool
+    config: ServiceDescription, node_user: str, *, is_root: bool
 ) -> None:
     """Refuse what only the root helper could do, and say why it is not available."""
     verb = "restart" if config.restart else "reload"
@@ -224,7 +224,7 @@ def _build_owner_steps(destination: Destination, earlier: Destination | None) ->
     return [UndoableStep(f"change the owner of {directory}", change, restore)]
 
 
-def find_access_problem(config: ServiceCertificateConfig) -> str:
+def find_access_problem(config: ServiceDescription) -> str:
     """Return why the owner of the files cannot reach them, and what to do, or ""."""
     user, _, group = config.user.partition(":")
     uid, gid = resolve_user_and_group(config.user)
@@ -245,9 +245,7 @@ def find_access_problem(config: ServiceCertificateConfig) -> str:
     return ""
 
 
-def undo(
-    ctx: CLIContext, label: str, config: ServiceCertificateConfig | None, *, keep: bool
-) -> str:
+def undo(ctx: CLIContext, label: str, config: ServiceDescription | None, *, keep: bool) -> str:
     """Remove a service's description and, unless `keep`, its files. Return their directory if so.
 
     Files in a directory that the operator made stay if they serve only a COMMAND, because that may
@@ -320,9 +318,9 @@ def read_regular_file_with_size_limit(path: Path) -> bytes:
 
 
 def require_no_unrelated_files_overwritten(
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     names: Collection[str],
-    services: Sequence[ServiceCertificateConfig],
+    services: Sequence[ServiceDescription],
     host_dir: Path,
 ) -> None:
     """Refuse a directory in which the copies would replace unrelated files.

@@ -12,7 +12,15 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import add, certs, changes, presets, saved_options
+from broker.cli.commands.cert.services import (
+    add,
+    certs,
+    changes,
+    deployment,
+    description,
+    presets,
+    saved_options,
+)
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
@@ -21,18 +29,29 @@ from broker.cli.probe_option import NO_PROBE
 from broker.cli.service import hook_problems
 from broker.common.deploy.containers import Container
 from broker.common.deploy.messages import Destination
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
 
-_DEFAULTS = saved_options.to_options(ServiceCertificateConfig("service"))
-_UNSETTABLE = {
-    saved_options.get_flag(name).removeprefix("--"): name
-    for name in _DEFAULTS
-    if name not in {"use", "run_as", "require_crl_test"}
+_UNSET: dict[str, tuple[str, object]] = {
+    "to": ("place", ""),
+    "user": ("user", ""),
+    "group-readable": ("group_readable", False),
+    "pkcs12": ("pkcs12", False),
+    "reload": ("reload", ()),
+    "restart": ("restart", ()),
+    "container": ("container", ""),
+    "crl-reload": ("crl_reload", None),
+    "key": ("key", "p256"),
+    "dns-common-name": ("dns_common_name", False),
+    "probe": ("probes", ()),
+    "probe-wait": ("probe_wait", None),
+    "probe-interval": ("probe_interval", None),
+    "hook-timeout": ("hook_timeout", None),
+    "command": ("command", ()),
 }
+"""For each value of --unset, the parameter and its default."""
 _NODE_FIELDS = {
-    "names": "names",
     "key": "key",
     "dns_common_name": "dns_common_name",
     "crl_reload": "crl_reload",
@@ -40,7 +59,6 @@ _NODE_FIELDS = {
     "probe_wait": "probe_wait_ms",
     "probe_interval": "probe_interval_ms",
     "require_crl_test": "require_crl_test",
-    "reset_crl_test": "reset_crl_test",
 }
 """The parameters that need no setup on the host, and their fields in the configuration."""
 _RELOADERS = ("reload", "restart", "container")
@@ -51,7 +69,7 @@ _RELOADERS = ("reload", "restart", "container")
 @click.option(
     "--unset",
     multiple=True,
-    type=click.Choice(tuple(_UNSETTABLE)),
+    type=click.Choice(tuple(_UNSET)),
     metavar="OPTION",
     help="Return an option to its default, as in --unset pkcs12 or --unset command. Repeatable.",
 )
@@ -61,8 +79,10 @@ def edit(
     /,
     *,
     label: str,
-    share: bool,
+    names: tuple[str, ...],
     removed: tuple[str, ...],
+    reset_crl_test: tuple[str, ...],
+    share: bool,
     unset: tuple[str, ...],
     **options: Any,
 ) -> int:
@@ -81,30 +101,29 @@ def edit(
         config, container = _change_setup(ctx, _read_trusted(ctx, service, previous), given)
     else:
         config, container = _change_node_fields(previous, given), None
-    removed = add.normalize_removed_names(removed, config)
+    change = description.build_change(names, removed, reset_crl_test, share=share)
     if service.read_status().wants_names:
-        pending = [name for name in previous.names if name not in (*removed, *config.names)]
-        config = replace(config, names=(*pending, *config.names))
-    changes.require_still_deployed(config, previous, leaf, removed)
-    changes.require_known_sites(config, previous, leaf, read_sites(service.path) or (), removed)
+        mentioned = (*change.removed, *change.names)
+        pending = [name for name in service.read_request().names if name not in mentioned]
+        change = change._replace(names=(*pending, *change.names))
+    changes.require_still_deployed(config, previous, leaf, change)
+    changes.require_known_sites(config, previous, leaf, change, read_sites(service.path) or ())
     if not config.require_crl_test:
-        config = replace(config, require_crl_test=_keep_required(previous, config.reset_crl_test))
-    request = add.ServiceChange(
-        removed=removed,
-        share=share,
+        config = replace(config, require_crl_test=_keep_required(previous, change.reset_crl_test))
+    change = change._replace(
         preset=_find_preset(config),
         container=container,
         is_edit=True,
         keeps_setup=not needs_setup,
         keeps_command="command" not in given and config.command == previous.command,
     )
-    return add.apply(ctx, service, config, request)
+    return deployment.apply(ctx, service, config, change)
 
 
 edit.params += [
     copy.copy(parameter)
     for parameter in add.add.params
-    if parameter.name in {"label", "share", "removed", "reset_crl_test", *_DEFAULTS} - {"use"}
+    if parameter.name not in {"names", "preset", "use"}
 ]
 
 
@@ -118,15 +137,16 @@ def _select_given(options: dict[str, Any], unset: tuple[str, ...]) -> dict[str, 
     if "run_as" in given and "command" not in given:
         raise click.UsageError("--run-as requires the COMMAND too; certmesh cert show prints it")
     for word in dict.fromkeys(unset):
-        if (name := _UNSETTABLE[word]) in given:
+        name, default = _UNSET[word]
+        if name in given:
             raise click.UsageError(f"give either a new value or --unset {word}, not both")
-        given[name] = _DEFAULTS[name]
+        given[name] = default
     if given.get("probes") == NO_PROBE:
         given["probes"] = ()
     return given
 
 
-def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceCertificateConfig:
+def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceDescription:
     config = service.read_config()
     if config is None and service.config_file.exists():
         raise ConflictError(
@@ -143,7 +163,7 @@ def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceCertifi
 
 def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> str:
     """Rebuild what the certificate and root's record tell of a lost `cert add` line."""
-    leaf, config = service.read_leaf(), ServiceCertificateConfig(service.label)
+    leaf, config = service.read_leaf(), ServiceDescription(service.label)
     config = saved_options.read_from_root(ctx, config) or config
     if service.read_use() == "client":
         config = replace(config, use="client")
@@ -152,8 +172,8 @@ def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> str:
 
 
 def _read_trusted(
-    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig
-) -> ServiceCertificateConfig:
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription
+) -> ServiceDescription:
     """Return the configuration with a destination that the caller may safely set up again."""
     with run_as_root_if_started_as_root() as is_root:
         if config.helper and not is_root:
@@ -176,70 +196,65 @@ def _read_trusted(
     return config
 
 
-def _merge(saved: ServiceCertificateConfig, given: dict[str, Any]) -> dict[str, Any]:
-    """Return the parameters of `cert add`, without saved ones that the change makes meaningless."""
-    options = saved_options.to_options(saved)
-    options.update(label=saved.label, names=(), require_crl_test=(), reset_crl_test=())
+def _merge(saved: ServiceDescription, given: dict[str, Any]) -> ServiceDescription:
+    """Return the entered form, without saved options that the change makes meaningless."""
+    entered = replace(saved.entered, require_crl_test=())
     if any(given.get(name) for name in _RELOADERS):
-        options.update(reload=(), restart=(), container="")
-    options |= given
-    obsolete: list[str] = []
-    if bool(options["container"]) != bool(saved.container):
-        options["command"] = given.get("command", ())  # it would run in the wrong place
-    if not options["command"] or options["container"]:
-        obsolete += ["run_as"]
-    if not options["place"]:
-        obsolete += ["user", "group_readable", "pkcs12"]
-    if not options["probes"]:
-        obsolete += ["probe_wait", "probe_interval"]
-    if not any(options[name] for name in (*_RELOADERS, "command")):
-        obsolete += ["hook_timeout", "crl_reload"]
-    return options | {name: _DEFAULTS[name] for name in obsolete} | given
+        entered = replace(entered.with_units((), restart=False), container="")
+    entered = description.set_options(entered, given)
+    if bool(entered.container) != bool(saved.container):
+        entered = replace(entered, command=given.get("command", ()))  # it would run elsewhere
+    if not entered.command or entered.container:
+        entered = replace(entered, run_as="")
+    if not entered.place:
+        entered = replace(entered, user="", group_readable=False, pkcs12=False)
+    if not entered.probes:
+        entered = replace(entered, probe_wait_ms=0, probe_interval_ms=0)
+    if not entered.has_reload:
+        entered = replace(entered, hook_timeout_ms=0, crl_reload=None)
+    # An option that was given is refused later, instead of being dropped.
+    return description.set_options(entered, given)
 
 
-def _change_node_fields(
-    saved: ServiceCertificateConfig, given: dict[str, Any]
-) -> ServiceCertificateConfig:
-    options = _merge(saved, given) | {"root_command": ()}
-    add.combine_unit_options(options)
-    checked = add.build_config(options)
-    return replace(saved.options, **{f: getattr(checked, f) for f in _NODE_FIELDS.values()})
+def _change_node_fields(saved: ServiceDescription, given: dict[str, Any]) -> ServiceDescription:
+    checked = description.finish(_merge(saved, given))
+    return replace(saved, **{field: getattr(checked, field) for field in _NODE_FIELDS.values()})
 
 
 def _change_setup(
-    ctx: CLIContext, saved: ServiceCertificateConfig, given: dict[str, Any]
-) -> tuple[ServiceCertificateConfig, Container | None]:
+    ctx: CLIContext, saved: ServiceDescription, given: dict[str, Any]
+) -> tuple[ServiceDescription, Container | None]:
     if saved.container:
         saved = replace(saved, command=(), run_as="")
     if saved.run_as == "root" and not hook_problems.is_root_node(ctx.settings):
         saved = replace(saved, run_as="")  # only root's record can say that
-    options = _merge(saved, given)
-    keeps_command = options["command"] and "command" not in given and not options["container"]
+    entered = _merge(saved, given)
+    keeps_command = entered.command and "command" not in given and not entered.container
     if keeps_command:
-        _require_command_still_fits(saved, options)
-        options.update(command=(), run_as="")
-    if not options["probes"]:
-        options["probes"] = NO_PROBE
-    container = add.complete_options(ctx, options, None)
+        _require_command_still_fits(saved, entered)
+        entered = replace(entered, command=(), run_as="")
+    config, container = description.fill_in_defaults(ctx, entered, None)
     if keeps_command:
-        options.update(command=saved.command, root_command=saved.root_command, run_as=saved.run_as)
-        add.fill_in_root_defaults(options)
-    config = add.build_config(options)
+        config = replace(
+            config, command=saved.command, root_command=saved.root_command, run_as=saved.run_as
+        )
+        config = description.fill_in_root_defaults(config)
+    config = description.finish(config)
     if container:
         config = service_container.keep_addresses(config, saved, container)
     return config, container
 
 
-def _require_command_still_fits(saved: ServiceCertificateConfig, options: dict[str, Any]) -> None:
-    is_moved = saved.place not in {"", options["place"]}
-    if is_moved and any(saved.place in word for word in options["command"]):
+def _require_command_still_fits(saved: ServiceDescription, entered: ServiceDescription) -> None:
+    is_moved = saved.place not in {"", entered.place}
+    if is_moved and any(saved.place in word for word in entered.command):
         raise click.UsageError(
             f"the COMMAND of {saved.label} uses {saved.place}; give a new one too, instead of: "
-            f"-- {shlex.join(options['command'])}"
+            f"-- {shlex.join(entered.command)}"
         )
 
 
-def _keep_required(saved: ServiceCertificateConfig, reset: tuple[str, ...]) -> tuple[str, ...]:
+def _keep_required(saved: ServiceDescription, reset: tuple[str, ...]) -> tuple[str, ...]:
     """Return the saved --require-crl-test, without what would undo --reset-crl-test."""
     kept = tuple(s for s in saved.require_crl_test if not {s, s.rpartition(":")[2]} & set(reset))
     if any(site.rpartition(":")[2] in kept for site in reset):
@@ -247,7 +262,7 @@ def _keep_required(saved: ServiceCertificateConfig, reset: tuple[str, ...]) -> t
     return kept
 
 
-def _find_preset(config: ServiceCertificateConfig) -> str | None:
+def _find_preset(config: ServiceDescription) -> str | None:
     """Return the program whose configuration lines to print if it does not serve the files."""
     if not config.server or shlex.quote(config.place) != config.place:
         return None

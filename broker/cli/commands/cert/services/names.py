@@ -6,20 +6,26 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from broker.cli.commands.cert.services.certs import ServiceFiles, build_incomplete_error
+from broker.cli.commands.cert.services.changes import ServiceChange
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
-from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus, list_configs
+from broker.common.deploy.service import (
+    CommandRequest,
+    ServiceDescription,
+    ServiceStatus,
+    list_configs,
+)
 from broker.common.errors import ConflictError, ForbiddenError
 
 
 def request_more(
     ctx: CLIContext,
     service: ServiceFiles,
-    config: ServiceCertificateConfig,
-    previous: ServiceCertificateConfig,
-    removed: tuple[str, ...],
+    config: ServiceDescription,
+    previous: ServiceDescription,
+    change: ServiceChange,
 ) -> tuple[ServiceStatus, tuple[str, ...]]:
-    """Obtain the names of `config` while the service keeps its `previous` options.
+    """Obtain the new names while the service keeps its `previous` options.
 
     The options have to wait, because the node cannot undo what root sets up for them if a denial
     comes after the command has exited. Return the status, and the names that remain to be removed.
@@ -27,20 +33,21 @@ def request_more(
     Raises:
         ConflictError: The names were refused, or have not been granted yet.
     """
+    earlier, removed = service.read_request(), change.removed
     was_waiting = service.read_status().wants_names
-    request = service.submit(replace(previous, names=config.names, renew=False, names_only=True))
-    status, summary = service.wait(ctx, request), f"{config.label} was not changed"
+    request = replace(earlier, names=change.names, renew=False, names_only=True)
+    status = service.submit_and_wait(ctx, previous, request)
+    summary = f"{config.label} was not changed"
     if status and _is_cause(removed, status.refusal) and service.release(ctx, removed):
         summary, removed = f"{config.label} only gave up {', '.join(removed)}", ()
-        request = service.submit(request)
-        status = service.wait(ctx, request)
+        status = service.submit_and_wait(ctx, previous, request)
     if status and status.refusal:
-        service.submit(replace(request, names=previous.names if was_waiting else ()))
+        service.submit(previous, replace(request, names=earlier.names if was_waiting else ()))
         hint = "choose other names or have these granted; then repeat this command"
         raise ConflictError(f"{summary}: {status.refusal}", hint=hint)
     if status is None or status.wants_names:
         error = build_incomplete_error(ctx, f"{config.label} lacks its new names", status)
-        if removed or config.options != previous.options:
+        if removed or config != previous:
             hint = "once it has them, repeat this command to apply the other changes"
             raise ConflictError(
                 error.detail, hint=f"{status.hint}; {hint}" if status and status.hint else hint
@@ -75,11 +82,15 @@ def _is_cause(names: tuple[str, ...], refusal: str) -> bool:
 
 
 def withdraw(
-    ctx: CLIContext, service: ServiceFiles, config: ServiceCertificateConfig, status: ServiceStatus
+    ctx: CLIContext,
+    service: ServiceFiles,
+    config: ServiceDescription,
+    request: CommandRequest,
+    status: ServiceStatus,
 ) -> ConflictError:
     """Take back a new service whose names the CA has refused, and return the error."""
     if (service.path / "live").is_symlink():  # the command was repairing its damaged files
-        service.save(replace(config, names=()))
+        service.save(config, replace(request, names=()))
         summary = f"{config.label} was set up again, but keeps its names"
     else:
         service.delete(ctx, keep_files=_may_be_in_use(config))
@@ -97,7 +108,7 @@ def clear_withdrawn(ctx: CLIContext, service: ServiceFiles, place: str) -> None:
                 replace(service, label=config.label).delete(ctx, keep_files=_may_be_in_use(config))
 
 
-def _may_be_in_use(config: ServiceCertificateConfig) -> bool:
+def _may_be_in_use(config: ServiceDescription) -> bool:
     """After `join --again`, a service that has no certificate still has its earlier copies."""
     with run_as_root_if_started_as_root():
         return not config.created or os.path.lexists(f"{config.place}/key.pem")

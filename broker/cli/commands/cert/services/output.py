@@ -10,7 +10,7 @@ from broker.cli.node.certificates import LeafSummary, read_last_deployment_resul
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import unit_warnings
 from broker.common.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
-from broker.common.deploy.service import ServiceCertificateConfig, ServiceStatus
+from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.probe_target import choose_server_name, parse_tls_probe_target
 from broker.wire.deployments import DeploymentReport
@@ -29,12 +29,12 @@ def _format_edit(ctx: CLIContext, label: str, options: str) -> str:
 def print_result(
     ctx: CLIContext,
     service: certs.ServiceFiles,
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     status: ServiceStatus,
     leaf: LeafSummary,
+    change: changes.ServiceChange,
     *,
     is_new: bool,
-    is_edit: bool,
 ) -> None:
     label, names, report = config.label, ", ".join(leaf.names), status.report
     ctx.screen.line(
@@ -52,7 +52,7 @@ def print_result(
             f"the existing {TRUSTSTORE} is not managed; to change that, delete it and run: "
             f"{_format_edit(ctx, label, '--pkcs12')}"
         )
-    for site in config.reset_crl_test:
+    for site in change.reset_crl_test:
         what = site if ":" in site else f"every name on port {site}"
         ctx.screen.print_note(
             f"{what} may admit revoked clients without a warning, if its check is already off"
@@ -66,7 +66,7 @@ def print_result(
         ctx.screen.line(f"verified at {', '.join(config.probes)}")
         if remark := read_last_deployment_result(service.path).detail:
             ctx.screen.print_note(remark)
-    elif config.destination.has_reload and not config.probes and not (is_edit or _is_probe_given()):
+    elif config.destination.has_reload and not (config.probes or _has_declined_probe(change)):
         command = _format_edit(ctx, label, "--probe PORT")
         ctx.screen.print_note(f"to check that the service really serves it: {command}")
 
@@ -91,14 +91,14 @@ def print_names_without_site(
         )
 
 
-def _is_probe_given() -> bool:
-    return "--probe" in changes.list_given_options()  # also as `none`
+def _has_declined_probe(change: changes.ServiceChange) -> bool:
+    return change.is_edit or "--probe" in changes.list_given_options()  # also as `none`
 
 
 def warn_about_ineffective_options(
     ctx: CLIContext,
     service: certs.ServiceFiles,
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     names: tuple[str, ...],
     leaf: LeafSummary,
 ) -> None:
@@ -124,7 +124,7 @@ def warn_about_ineffective_options(
 
 
 def warn_about_copies(
-    ctx: CLIContext, config: ServiceCertificateConfig, previous: ServiceCertificateConfig | None
+    ctx: CLIContext, config: ServiceDescription, previous: ServiceDescription | None
 ) -> None:
     if previous is not None and previous.place not in {"", config.place}:
         ctx.screen.warn(
@@ -152,7 +152,7 @@ def warn_about_copies(
 
 
 def _warn_about_rsa_only_ciphers(
-    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceCertificateConfig
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription
 ) -> None:
     from broker.common.host.tls_probe import lacks_ecdsa_ciphers  # noqa: PLC0415 (`cert list` needs no TLS)
 
@@ -172,7 +172,7 @@ def _warn_about_rsa_only_ciphers(
 def print_next_steps(
     ctx: CLIContext,
     service: certs.ServiceFiles,
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     report: DeploymentReport,
     preset: str | None,
     instructions: presets.Instructions,
@@ -205,7 +205,7 @@ def print_next_steps(
 
 
 def _print_unit_steps(
-    ctx: CLIContext, config: ServiceCertificateConfig, report: DeploymentReport
+    ctx: CLIContext, config: ServiceDescription, report: DeploymentReport
 ) -> None:
     """Say what a program without a preset needs, as far as that is the same for all."""
     if ctx.json or not config.server or report.state == "served" or report.fails_crl_test:
@@ -220,7 +220,7 @@ def _print_unit_steps(
 
 def _print_instructions(
     ctx: CLIContext,
-    config: ServiceCertificateConfig,
+    config: ServiceDescription,
     preset: str,
     problem: str,
     instructions: presets.Instructions,
@@ -238,7 +238,7 @@ def _print_instructions(
         _print_reload_test(ctx, config)
 
 
-def _print_reload_test(ctx: CLIContext, config: ServiceCertificateConfig) -> None:
+def _print_reload_test(ctx: CLIContext, config: ServiceDescription) -> None:
     """The user's own reload leads to `served`, but says nothing about the one at a renewal."""
     sys.stdout.flush()
     command = ctx.format_command(f"cert renew {config.label}")

@@ -9,15 +9,16 @@ import shutil
 from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import proxy_advice, server_config, virtual_hosts
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.common.deploy import units
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError
 from broker.common.host import distro, listeners
@@ -75,25 +76,25 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     proxy: Literal["caddy", "traefik"] | None = None
     advice: dict[str, str] = {}
 
-    def fill_in(self, options: dict[str, Any]) -> None:
-        """Set the options of `cert add` that were not given. A COMMAND replaces the reload."""
-        options["place"] = options["place"] or self._choose_directory(options["label"])
-        unit = options["unit"] or self.unit
-        options["user"] = options["user"] or self.user or _inspect_unit(unit).user or "root"
-        if not (options["unit"] or options["command"]):
-            self._fill_in_reload(options)
-        if self.probe_wait and not options["probe_wait"]:
-            options["probe_wait"] = Duration.parse(self.probe_wait)
-        if self.crl_reload is not None and options["crl_reload"] is None:
-            options["crl_reload"] = self.crl_reload
+    def fill_in(self, entered: ServiceDescription) -> ServiceDescription:
+        """Add the options of `cert add` that were not given. A COMMAND replaces the reload."""
+        place = entered.place or self._choose_directory(entered.label)
+        user = entered.user or self.user or _inspect_unit(entered.unit or self.unit).user or "root"
+        config = replace(entered, place=place, user=user)
+        if not (config.unit or config.command):
+            config = self._fill_in_reload(config)
+        if self.probe_wait and not config.probe_wait_ms:
+            config = replace(config, probe_wait_ms=Duration.parse(self.probe_wait).ms)
+        if config.crl_reload is None:
+            config = replace(config, crl_reload=self.crl_reload)
         scheme = self.probe.partition("://")[0] if self.starttls_only else "tcp"
-        probes = (probe.replace("tcp://", f"{scheme}://") for probe in options["probes"])
-        options["probes"] = tuple(probes) or (self._choose_probe(),)
-        if not _PLAIN_PATH.fullmatch(options["place"]):
+        probes = tuple(probe.replace("tcp://", f"{scheme}://") for probe in config.probes)
+        if not _PLAIN_PATH.fullmatch(place):
             raise click.UsageError(
-                f"with --for, the path {options['place']!r} may have only letters, digits and "
+                f"with --for, the path {place!r} may have only letters, digits and "
                 ". _ @ + -, because it goes into the service's configuration"
             )
+        return replace(config, probes=probes or (self._choose_probe(),))
 
     def _choose_directory(self, label: str) -> str:
         """Return the default directory, unless the service has or expects files in the former."""
@@ -105,13 +106,12 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 return former
         return self.directory.format(label=label)
 
-    def _fill_in_reload(self, options: dict[str, Any]) -> None:
-        if self.command:
-            _inspect_unit(self.unit)
-            script = self.command.format(directory=options["place"], unit=self.unit)
-            options["root_command"] = ("sh", "-c", script)
-        else:
-            options.update(unit=self.unit, restart=self.restart)
+    def _fill_in_reload(self, config: ServiceDescription) -> ServiceDescription:
+        if not self.command:
+            return config.with_units((self.unit,), restart=self.restart)
+        _inspect_unit(self.unit)
+        script = self.command.format(directory=config.place, unit=self.unit)
+        return replace(config, root_command=("sh", "-c", script))
 
     def _choose_probe(self) -> str:
         """Return the usual target, or the address of a server that does not listen on loopback."""
@@ -119,11 +119,9 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         host = listeners.choose_address(target.port, target.host)
         if target.is_loopback_only or host == target.host:
             return self.probe
-        return msgspec.structs.replace(target, host=host).url
+        return replace(target, host=host).url
 
-    def build_instructions(
-        self, config: ServiceCertificateConfig, names: Sequence[str]
-    ) -> Instructions:
+    def build_instructions(self, config: ServiceDescription, names: Sequence[str]) -> Instructions:
         """Return a sample if it cannot disturb this server, and otherwise only the settings."""
         dns_names = [n for n in names if is_dns_name(n.removeprefix("*."))] or [config.label]
         port = parse_tls_probe_target(config.probes[0] if config.probes else self.probe).port
@@ -231,9 +229,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return True
         return bool(server_config.locate(files, self.conflict.replace("{port}", str(port))))
 
-    def _find_conflict(
-        self, config: ServiceCertificateConfig, names: Sequence[str], port: int
-    ) -> str:
+    def _find_conflict(self, config: ServiceDescription, names: Sequence[str], port: int) -> str:
         """Return why the sample may not be safe here, or "". A stopped server counts too."""
         try:
             files = server_config.read(Path(self.config_file))

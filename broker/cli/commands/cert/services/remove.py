@@ -11,7 +11,7 @@ from broker.cli.context import CLIContext
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
@@ -19,7 +19,7 @@ from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
 
 
-def _find_use(service: ServiceFiles, config: ServiceCertificateConfig) -> str:
+def _find_use(service: ServiceFiles, config: ServiceDescription) -> str:
     from broker.cli.commands.cert.services import usage  # noqa: PLC0415 (`cert list` is faster without)
 
     leaf = service.read_leaf()
@@ -130,7 +130,7 @@ def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool)
 def _carry_out(
     ctx: CLIContext,
     service: ServiceFiles,
-    config: ServiceCertificateConfig | None,
+    config: ServiceDescription | None,
     wait: Duration | None,
     *,
     revoke: bool,
@@ -179,7 +179,7 @@ def _print_revocation(
 def _print_removal(
     ctx: CLIContext,
     label: str,
-    config: ServiceCertificateConfig | None,
+    config: ServiceDescription | None,
     emptied: str,
     *,
     stays_valid: bool,

@@ -10,7 +10,7 @@ from pathlib import Path
 from broker.cli.commands.cert.services import server_config
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.common.deploy import containers, programs
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.units import ReloadError
 from broker.common.host.tls_probe import fetch_certificate_chain
 from broker.common.settings.probe_target import parse_tls_probe_target
@@ -21,7 +21,7 @@ _UNUSED = re.compile(r"\..*|.*(-available|~|\.(bak|orig|old|save|dpkg-\w+|rpm\w+
 """Files and directories that no server reads. An enabled site is found through its symlink."""
 
 
-def find_use(config: ServiceCertificateConfig, certificate: Path, name: str) -> str:
+def find_use(config: ServiceDescription, certificate: Path, name: str) -> str:
     """Return a sign that the copies are in use, or ""."""
     with run_as_root_if_started_as_root() as is_root:
         if location := _find_reference(config.place):
@@ -36,7 +36,7 @@ def find_use(config: ServiceCertificateConfig, certificate: Path, name: str) -> 
     return ""
 
 
-def _find_mount(config: ServiceCertificateConfig) -> str:
+def _find_mount(config: ServiceDescription) -> str:
     """Return a container that mounts the directory. One that sees all of /etc only monitors."""
     place = Path(config.place).resolve()
     for engine in filter(None, map(programs.find, containers.ENGINES)):

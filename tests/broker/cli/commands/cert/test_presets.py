@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from broker.cli.commands.cert.services import output, presets
 from broker.cli.context import CLIContext
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.host import distro, listeners
 
 INCLUDES = {
@@ -37,7 +37,7 @@ def instruct(tmp_path, bound):  # noqa: ARG001 (hides this machine's ports)
             (tmp_path / "sites" / file).write_text(site)
             (tmp_path / "main").write_text(INCLUDES.get(program, site))
         preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
-        config = ServiceCertificateConfig("web", place="/tls", probes=(f"tcp://127.0.0.1:{port}",))
+        config = ServiceDescription("web", place="/tls", probes=(f"tcp://127.0.0.1:{port}",))
         return preset.build_instructions(config, name.split())
 
     return build
@@ -86,9 +86,8 @@ def test_server_in_use_gets_only_the_certificate_settings(instruct, program, sit
 def test_port_that_listens_on_one_address_gets_no_sample_and_is_probed_there(instruct, bound):
     bound.append(ip_address("127.0.0.9"))
     assert not instruct("haproxy", "").setup
-    options = dict.fromkeys(("place", "user", "unit", "command", "probes", "label"), "")
-    presets.load("debian")["nginx"].fill_in(options)
-    assert options["probes"] == ("tcp://127.0.0.9:443",)
+    config = presets.load("debian")["nginx"].fill_in(ServiceDescription.start("web"))
+    assert config.probes == ("tcp://127.0.0.9:443",)
 
 
 def test_each_socket_that_shares_a_port_is_listed():
@@ -110,7 +109,7 @@ def load_on(tmp_path, monkeypatch):
 
 
 def print_for(preset):
-    config = ServiceCertificateConfig("web", place="/tls", probes=(preset.probe,))
+    config = ServiceDescription("web", place="/tls", probes=(preset.probe,))
     return replace(preset, config_file="").build_instructions(config, ["wiki.lan"])
 
 
@@ -151,9 +150,10 @@ def test_mosquitto_keeps_the_former_directory_only_where_it_is_used(tmp_path, la
     (tmp_path / "deployed").mkdir()
     (tmp_path / "main").write_text(f"keyfile {tmp_path}/configured/key.pem")
     moved = {"former_directory": f"{tmp_path}/{{label}}", "config_file": f"{tmp_path}/main"}
-    options = dict.fromkeys(("place", "user", "unit", "command", "probes"), "") | {"label": label}
-    replace(presets.load("debian")["mosquitto"], **moved).fill_in(options)
-    assert options["place"] == f"{'/etc/mosquitto/certs' if label == 'new' else tmp_path}/{label}"
+    config = replace(presets.load("debian")["mosquitto"], **moved).fill_in(
+        ServiceDescription.start(label)
+    )
+    assert config.place == f"{'/etc/mosquitto/certs' if label == 'new' else tmp_path}/{label}"
 
 
 def run_shell(script):
@@ -280,7 +280,7 @@ def instruct_beside(tmp_path, bound, monkeypatch):
             (tmp_path / name).write_text(text)
             bound.append(ip_address(0))
         preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
-        config = ServiceCertificateConfig(label, place=f"/tls/{label}", probes=(preset.probe,))
+        config = ServiceDescription(label, place=f"/tls/{label}", probes=(preset.probe,))
         return preset.build_instructions(config, [f"{label}.lan", f"*.{label}.lan"])
 
     return build
@@ -393,7 +393,7 @@ def test_steps_are_the_lines_to_paste_and_then_a_renewal(instruct, tmp_path, cap
     steps = instruct("nginx", "listen 80; server_name wiki.lan;")
     ctx = CLIContext(home_option=str(tmp_path), verbose=verbose)
     report = SimpleNamespace(state="installed", detail="no answer", fails_crl_test=False)
-    service, config = SimpleNamespace(path=tmp_path), ServiceCertificateConfig("web")
+    service, config = SimpleNamespace(path=tmp_path), ServiceDescription("web")
     output.print_next_steps(ctx, service, config, report, "nginx", steps)
     out, err = capsys.readouterr()
     assert out == f"listen 443 ssl;\n{steps.settings}"
@@ -449,7 +449,7 @@ def test_traefik_advice_fits_the_router(tmp_path, text, topics):
     if text:
         (tmp_path / "sites.yml").write_text(text)
     preset = replace(presets.load("debian")["traefik"], config_dir=str(tmp_path))
-    advice = preset.build_instructions(ServiceCertificateConfig("web"), ["wiki.lan"]).advice
+    advice = preset.build_instructions(ServiceDescription("web"), ["wiki.lan"]).advice
     assert {topic for topic in TRAEFIK_TOPICS if topic in advice} == topics
 
 

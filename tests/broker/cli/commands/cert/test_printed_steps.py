@@ -10,7 +10,7 @@ import pytest
 
 from broker.cli.commands.cert.services import output, presets
 from broker.cli.context import CLIContext
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.host import tls_probe
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.wire.deployments import DeploymentReport
@@ -54,7 +54,7 @@ def test_unit_without_a_preset_gets_steps_too(tmp_path, capsys, monkeypatch, rep
     monkeypatch.setattr(output.unit_warnings, "find", lambda _: ())
     ctx = CLIContext(home_option=str(tmp_path))
     service = SimpleNamespace(path=tmp_path, read_leaf=lambda: None)
-    config = ServiceCertificateConfig("app", unit="app")
+    config = ServiceDescription("app", unit="app")
     output.print_next_steps(ctx, service, config, report, None, presets.Instructions(""))
     notes = capsys.readouterr().err
     assert ("key.pem" in notes, notes.endswith("cert renew app\n")) == (has_steps, has_steps)
@@ -62,7 +62,7 @@ def test_unit_without_a_preset_gets_steps_too(tmp_path, capsys, monkeypatch, rep
 
 def test_advice_stays_next_to_its_lines_in_a_pipe(tmp_path, monkeypatch):
     ctx, log = CLIContext(home_option=str(tmp_path)), tmp_path / "log"
-    service, config = SimpleNamespace(path=tmp_path), ServiceCertificateConfig("web")
+    service, config = SimpleNamespace(path=tmp_path), ServiceDescription("web")
     report = DeploymentReport("web", "stale", detail="another certificate")
     steps = presets.Instructions("advice", settings="lines")
     with log.open("a") as out, log.open("a") as err, monkeypatch.context() as patch:

@@ -14,7 +14,8 @@ from broker.cli.service.unit import ROOT_VARIABLE
 from broker.common.deploy import files
 from broker.common.deploy.service import (
     STATUS_FILE,
-    ServiceCertificateConfig,
+    SavedService,
+    ServiceDescription,
     ServiceStatus,
     read_config,
 )
@@ -24,7 +25,6 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.wire.console_api import CertificateView
 from broker.wire.deployments import DeploymentReport
-from broker.wire.json_files import decode_json
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.cli.fake_console import FakeConsole, running_fake_console
 from tests.support.small_mesh import build_console_responses
@@ -76,11 +76,9 @@ def test_cert_add_on_member_has_the_node_request_the_names(
         "-x",
     )
     assert done.exit_code == Exit.CONFLICT
-    config = decode_json(
-        (service_certificates_dir / "wiki.json").read_bytes(), ServiceCertificateConfig
-    )
+    config, request = SavedService.decode((service_certificates_dir / "wiki.json").read_bytes())
     assert (config.label, config.command) == ("wiki", ("reload", "-x"))
-    assert config.names == ("wiki.home.arpa",)
+    assert request.names == ("wiki.home.arpa",)
     assert config.probes == ("tcp://127.0.0.1:443", "tcp://wiki:8443")
 
 
@@ -163,7 +161,7 @@ def test_cert_list_shows_errors_and_cert_remove_deletes_key(
     assert run_cli_command(home, "cert", "list").exit_code == Exit.OK
     (service_certificates_dir / "wiki").mkdir(parents=True)
     (service_certificates_dir / "wiki.json").write_bytes(
-        msgspec.json.encode(ServiceCertificateConfig("wiki"))
+        msgspec.json.encode(ServiceDescription("wiki"))
     )
     status = ServiceStatus(DeploymentReport("wiki", "unknown", "issue", "not granted"))
     (service_certificates_dir / "wiki" / STATUS_FILE).write_bytes(msgspec.json.encode(status))
@@ -185,7 +183,7 @@ def test_cert_add_rejects_directory_of_another_service(
     service_certificates_dir.mkdir(parents=True)
     (home / "tls").mkdir()
     (home / "alias").symlink_to("tls")
-    wiki = ServiceCertificateConfig("wiki", place=str(home / "tls"))
+    wiki = ServiceDescription("wiki", place=str(home / "tls"))
     (service_certificates_dir / "wiki.json").write_bytes(msgspec.json.encode(wiki))
     assert (
         run_cli_command(home, "cert", "add", "git", "--to", str(home / "alias")).exit_code
@@ -305,7 +303,7 @@ def test_cert_list_lets_the_node_learn_of_an_approval(
     certmesh: Certmesh, service_certificates_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     service_certificates_dir.mkdir(parents=True)
-    config = msgspec.json.encode(ServiceCertificateConfig("wiki"))
+    config = msgspec.json.encode(ServiceDescription("wiki"))
     (service_certificates_dir / "wiki.json").write_bytes(config)
     report = DeploymentReport("wiki", "unknown", "issue", "needs approval")
     pending = iter([ServiceStatus(report, awaits_approval=True)] * 2)

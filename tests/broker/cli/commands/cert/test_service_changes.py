@@ -9,7 +9,7 @@ from broker.cli.api import service_grants
 from broker.cli.commands.cert.services import changes, usage
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.context import CLIContext
-from broker.common.deploy.service import ServiceCertificateConfig, read_config
+from broker.common.deploy.service import ServiceDescription, read_config
 from broker.common.deploy.sites import read_sites
 from broker.common.errors import ApprovalDeniedError, ApprovalPendingError, NameNotAllowedError
 from broker.common.runtime.exit_codes import Exit
@@ -84,7 +84,7 @@ def test_repeat_without_options_asks_or_keeps_probing(
 ):
     certmesh(*ADD, "--to", str(home / "tls"))
     files = ServiceFiles("nas", member.directory, "wiki")
-    files.save(replace(files.read_config(), probes=("tcp://127.0.0.1:1",)))
+    files.save(replace(files.read_config(), probes=("tcp://127.0.0.1:1",)), files.read_request())
     monkeypatch.setattr(ServiceFiles, "wait", lambda *_: None)
     monkeypatch.setattr(CLIContext, "is_interactive", is_interactive)
     monkeypatch.setattr("click.confirm", lambda *_, **__: False)
@@ -130,7 +130,7 @@ def test_option_with_a_new_value_gets_no_warning(certmesh):
 @pytest.mark.parametrize(("given", "unit"), [({"--restart"}, "stack"), (set(), "")])
 def test_container_is_missed_unless_a_unit_replaces_it(monkeypatch, given, unit):
     monkeypatch.setattr(changes, "list_given_options", lambda: given)
-    before, ctx = ServiceCertificateConfig("wiki", container="db", restart=True), Mock()
+    before, ctx = ServiceDescription("wiki", container="db", restart=True), Mock()
     changes.confirm_omissions(ctx, replace(before, container="", unit=unit), before)
     assert ctx.screen.warn.called == (not unit)
 
@@ -218,12 +218,12 @@ def test_invalid_use_of_a_container_adds_nothing(member, certmesh, words):
 @pytest.mark.parametrize("first", [ApprovalDeniedError, ApprovalPendingError])
 def test_denied_name_changes_no_option_and_reloads_nothing(member, certmesh, home, first):
     certmesh(*ADD, "--", *log_events(home))
-    before = read_config(member.directory, "wiki").options, member.report, read_events(home)
+    before = read_config(member.directory, "wiki"), member.report, read_events(home)
     member.sign_service_csr = Mock(side_effect=first("no"))
     done = certmesh(*ADD, "--name", DOCS, "--to", str(home / "tls"), "--", "true")
     member.sign_service_csr = Mock(side_effect=ApprovalDeniedError("no"))
     member.renew_due_and_get_error(new_process=True)
-    after = read_config(member.directory, "wiki").options, member.report, read_events(home)
+    after = read_config(member.directory, "wiki"), member.report, read_events(home)
     assert (done.status, after, (home / "tls").exists()) == (Exit.CONFLICT, before, False)
 
 

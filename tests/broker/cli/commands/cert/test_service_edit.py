@@ -13,7 +13,13 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import add, container, container_program, destination, edit
+from broker.cli.commands.cert.services import (
+    container,
+    container_program,
+    deployment,
+    destination,
+    edit,
+)
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.cli.service import (
     hook_problems,
@@ -74,7 +80,7 @@ def test_added_name_keeps_every_option(wiki, worker, certmesh):
     done = certmesh(*EDIT, "--add-name", DOCS)
     assert (done.status, done.body.get("problems", [])) == (Exit.OK, [])
     assert set(wiki.read_leaf().names) == {WIKI, DOCS}
-    assert wiki.read_config().options == before.options
+    assert wiki.read_config() == before
 
 
 @pytest.mark.parametrize(
@@ -89,9 +95,9 @@ def test_added_name_keeps_every_option(wiki, worker, certmesh):
     ],
 )
 def test_only_given_options_change(wiki, certmesh, words, changed):
-    before = wiki.read_config().options
+    before = wiki.read_config()
     assert certmesh(*EDIT, *words.split()).status == Exit.OK
-    assert wiki.read_config().options == replace(before, **changed)
+    assert wiki.read_config() == replace(before, **changed)
 
 
 @pytest.mark.parametrize(
@@ -99,9 +105,9 @@ def test_only_given_options_change(wiki, certmesh, words, changed):
     ["--probe-wait 5s", "--run-as root", "--pkcs12 --unset pkcs12", "--reset-crl-test 443"],
 )
 def test_invalid_edit_changes_nothing(wiki, certmesh, words):
-    before = wiki.read_config()
+    before = wiki.config_file.read_bytes()
     assert certmesh(*EDIT, *words.split()).status == Exit.USAGE
-    assert wiki.read_config() == before
+    assert wiki.config_file.read_bytes() == before
 
 
 def test_unknown_service_is_not_created(wiki, certmesh):
@@ -114,17 +120,20 @@ def test_name_of_a_container_needs_neither_root_nor_the_engine(wiki, plan, certm
     before = replace(
         wiki.read_config(), command=(), container="ha", engine="/x/docker", restart=True, helper="h"
     )
-    wiki.save(before)
+    wiki.save(before, wiki.read_request())
     certmesh(*EDIT, "--add-name", DOCS)
-    assert (grant.call_args.args[1].names, plan.called) == ((DOCS,), False)
-    assert wiki.read_config().options == before.options
+    assert (grant.call_args.args[2], plan.called) == ((DOCS,), False)
+    assert wiki.read_config() == before
 
 
 def test_root_starts_from_its_own_record(wiki, plan, certmesh, home, monkeypatch):
     recorded = Destination(str(home / "real"), "root", unit="wiki")
     monkeypatch.setattr(root_helper, "find", lambda _: Mock(read_description=lambda _: recorded))
     monkeypatch.setattr(polkit, "find_polkit_grant_for_command", grant := Mock())
-    wiki.save(replace(wiki.read_config(), run_as="root", root_command=("false",), unit="other"))
+    wiki.save(
+        replace(wiki.read_config(), run_as="root", root_command=("false",), unit="other"),
+        wiki.read_request(),
+    )
     certmesh(*EDIT, "--pkcs12")
     assert plan.call_args.args[1].destination == replace(recorded, pkcs12=True)
     assert not grant.called
@@ -139,8 +148,11 @@ def test_root_does_not_adopt_a_destination_from_the_node(plan, certmesh):
     [("--crl-reload", ("1",)), ("--reset-crl-test 1", ()), (f"--reset-crl-test {WIKI}:1", ())],
 )
 def test_required_crl_test_stays_until_reset(wiki, certmesh, monkeypatch, words, required):
-    monkeypatch.setattr(add, "apply", apply := Mock(return_value=0))
-    wiki.save(replace(wiki.read_config(), probes=("tcp://127.0.0.1:1",), require_crl_test=("1",)))
+    monkeypatch.setattr(deployment, "apply", apply := Mock(return_value=0))
+    wiki.save(
+        replace(wiki.read_config(), probes=("tcp://127.0.0.1:1",), require_crl_test=("1",)),
+        wiki.read_request(),
+    )
     certmesh(*EDIT, *words.split())
     assert apply.call_args.args[2].require_crl_test == required
 
@@ -159,7 +171,7 @@ def test_protected_site_ends_with_its_last_service(wiki, certmesh, home, is_shar
     if is_shared:
         certmesh("cert", "add", "web", "--name", WIKI)
         web = replace(wiki, label="web")
-        web.save(replace(web.read_config(), probes=("tcp://127.0.0.1:1",)))
+        web.save(replace(web.read_config(), probes=("tcp://127.0.0.1:1",)), web.read_request())
     file = home / "certmesh.toml"
     file.write_text(f'[listen]\ncheck = "127.0.0.1:2"\n[check]\nsites = ["{own}", "{other}"]\n')
     assert certmesh("cert", "remove", "wiki", "--yes").status == Exit.OK
@@ -175,8 +187,8 @@ def test_new_directory_keeps_the_container_and_its_command(plan, certmesh, home,
     monkeypatch.setattr(root_helper, "find", lambda _: Mock(read_description=lambda _: recorded))
     monkeypatch.setattr(container, "fill_in", fill_in := Mock(side_effect=NotFoundError("gone")))
     certmesh(*EDIT, "--to", str(home / "b"))
-    options = next(each for each in fill_in.call_args.args if isinstance(each, dict))
-    kept = [options[name] for name in ("container", "command", "user", "place")]
+    entered = fill_in.call_args.args[1]
+    kept = [entered.container, entered.command, entered.user, entered.place]
     assert (kept, plan.called) == (["docker:ha", ("hup",), "1000", str(home / "b")], False)
 
 
@@ -191,8 +203,11 @@ def lookup(wiki, home, monkeypatch):
         container, "run_as_root_if_started_as_root", lambda: nullcontext(enter_result=True)
     )
     monkeypatch.setattr(container_lookup, "find", Mock())
-    monkeypatch.setattr(add, "apply", Mock(return_value=0))
-    wiki.save(replace(wiki.read_config(), container="ha", probes=("tcp://127.0.0.9:1",)))
+    monkeypatch.setattr(deployment, "apply", Mock(return_value=0))
+    wiki.save(
+        replace(wiki.read_config(), container="ha", probes=("tcp://127.0.0.9:1",)),
+        wiki.read_request(),
+    )
     return container_lookup.find
 
 
@@ -209,14 +224,14 @@ def test_key_leaves_root_only_on_request(lookup, certmesh, monkeypatch, line, us
     lookup.return_value = "/x/docker", Container("1", "ha", State("running"))
     monkeypatch.setattr(container_program, "find", lambda *_: Mock(uid=9, gid=9))
     certmesh("--json", "cert", *line.split(), "--", "hup")
-    assert add.apply.call_args.args[2].user == user
+    assert deployment.apply.call_args.args[2].user == user
 
 
 @pytest.mark.parametrize("line", ["add wiki --container ha", "edit wiki"])
 def test_probe_keeps_its_address_while_the_project_is_down(lookup, certmesh, line):
     lookup.return_value = "/x/docker", Container("", "ha", State("exited"))
     certmesh("--json", "cert", *line.split(), "--probe", "1", "--probe", "2", "--", "hup")
-    assert add.apply.call_args.args[2].probes == ("tcp://127.0.0.9:1", "tcp://127.0.0.1:2")
+    assert deployment.apply.call_args.args[2].probes == ("tcp://127.0.0.9:1", "tcp://127.0.0.1:2")
 
 
 @pytest.mark.usefixtures("lookup")
@@ -230,7 +245,7 @@ def test_corrupt_options_are_rebuilt_from_the_record_of_root(wiki, certmesh, hom
 def test_unit_takes_over_the_files_of_a_container(certmesh, home):
     certmesh(*EDIT, "--restart", "stack.service")
     expected = Destination(str(home / "a"), "root", unit="stack.service", restart=True)
-    assert add.apply.call_args.args[2].destination == expected
+    assert deployment.apply.call_args.args[2].destination == expected
 
 
 def test_remedy_for_a_failed_copy_can_be_pasted(wiki, certmesh, home, monkeypatch):
@@ -246,7 +261,7 @@ def test_remedy_for_a_failed_copy_can_be_pasted(wiki, certmesh, home, monkeypatc
 
 
 def test_remedy_of_a_conversion_replaces_only_the_command(wiki, certmesh, monkeypatch):
-    monkeypatch.setattr(add, "apply", apply := Mock(return_value=0))
+    monkeypatch.setattr(deployment, "apply", apply := Mock(return_value=0))
     move, before = Mock(unprivileged_hooks=False, ctx=Mock(format_command=str)), wiki.read_config()
     hint = service_conversion._find_command_obstacle(move, before).hint
     certmesh(*hint.partition("sudo ")[2].split())

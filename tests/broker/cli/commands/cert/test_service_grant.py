@@ -2,15 +2,15 @@
 
 from broker.cli.api import service_grants
 from broker.cli.context import CLIContext
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 
 
 def test_adding_a_name_leaves_no_refusal_in_the_audit_log(real_broker, certmesh):
     api = CLIContext(home_option=str(real_broker.paths.home)).create_api_client()
     names = ("a.home.arpa", "b.home.arpa")
     for wanted in (names[:1], names):
-        config = ServiceCertificateConfig("wiki", names=wanted)
-        assert service_grants.try_grant(api, config, "atlas", share=False)
+        config = ServiceDescription("wiki")
+        assert service_grants.try_grant(api, config, wanted, "atlas", share=False)
     assert service_grants.find(api, "wiki", "atlas").names == names
     log = certmesh("audit", "show", "--json").out
     assert "guest.changed" in log

@@ -7,7 +7,7 @@ import pytest
 
 from broker.cli.commands.cert.services.add import add
 from broker.common.clock import wall_clock_s
-from broker.common.deploy.service import ServiceCertificateConfig
+from broker.common.deploy.service import ServiceDescription
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.base import Ack
 from broker.wire.deployments import DeploymentReport
@@ -20,7 +20,7 @@ from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 
 pytestmark = pytest.mark.long
 PLACE = "/srv/my certs; $(id)"
-WEB = ServiceCertificateConfig(
+WEB = ServiceDescription(
     "web", ("upload", "s3cret"), place=PLACE, user="www-data", unit="nginx", key="rsa2048"
 )
 SETUP = (
@@ -159,5 +159,5 @@ def test_server_with_several_certificates_gets_all_files_before_its_first_reload
         steps = certmesh(*atlas, "host", "show", "cedar", "--json").body["replacement"]
     assert [step["command"] for step in steps if step["place"] == "host"] == [
         "certmesh cert add wiki --to /srv/wiki --key rsa2048",
-        *(f"certmesh cert add {s} --to /srv/{s} --key rsa2048 --reload {units[s]}" for s in units),
+        *(f"certmesh cert add {s} --to /srv/{s} --reload {units[s]} --key rsa2048" for s in units),
     ]

@@ -1,0 +1,301 @@
+"""Carry out a `cert add` or `cert edit`: obtain the names, set up this host, and deploy."""
+
+from typing import NamedTuple
+
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from broker.cli.api import service_grants
+from broker.cli.commands.cert.services import (
+    certs,
+    destination,
+    dns,
+    output,
+    presets,
+    protected_sites,
+)
+from broker.cli.commands.cert.services import changes as service_changes
+from broker.cli.commands.cert.services import container as service_container
+from broker.cli.commands.cert.services import names as service_names
+from broker.cli.commands.cert.services.changes import ServiceChange
+from broker.cli.context import CLIContext
+from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.service import polkit
+from broker.cli.service.undoable_steps import UndoableStep
+from broker.common.clock import wall_clock_s
+from broker.common.deploy.containers import Container
+from broker.common.deploy.service import (
+    CommandRequest,
+    ServiceDescription,
+    ServiceStatus,
+    list_configs,
+)
+from broker.common.deploy.sites import read_sites
+from broker.common.display.formatting import format_rfc3339
+from broker.common.errors import ConflictError, MeshError
+from broker.wire.deployments import DeploymentReport
+from broker.wire.problems import ProblemCode
+
+
+class _Before(NamedTuple):
+    """The service as the command found it."""
+
+    config: ServiceDescription | None
+    leaf: LeafSummary | None
+
+
+def apply(
+    ctx: CLIContext, service: certs.ServiceFiles, config: ServiceDescription, change: ServiceChange
+) -> int:
+    """Make the change, print the result, and return the exit status."""
+    before = _Before(service.read_config(), service.read_leaf())
+    steps: list[UndoableStep] = []
+    if not change.keeps_setup:
+        config, steps = _plan(ctx, service, config, before.config, change.names)
+    own_sites = certs.list_protected_sites(ctx, service)
+
+    is_granted = _try_grant(ctx, service, config, change)
+    request = CommandRequest(
+        names=() if is_granted else change.names,
+        reset_crl_test=change.reset_crl_test,
+        changed_at=wall_clock_s(),
+    )
+    status, removed = None, change.removed
+    if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):
+        status, removed = service_names.request_more(ctx, service, config, before.config, change)
+
+    _set_up_host(ctx, config, before.config, change, steps)
+
+    is_deployed = status is not None and status.report.verdict in {"served", "installed"}
+    if not is_deployed or config != before.config or request.reset_crl_test:
+        status = service.submit_and_wait(ctx, config, request)
+    if removed and service_names.drop(ctx, service, removed, status):
+        status = service.submit_and_wait(ctx, config, request)
+    if status is not None and (status.is_withdrawn or (status.is_refused and request.names)):
+        raise service_names.withdraw(ctx, service, config, request, status)
+    status = _end_removed_sites(ctx, service, config, request, change.removed, own_sites) or status
+
+    leaf = _require_deployed(ctx, service, config, status, change.names)
+    assert status is not None
+    return _print_outcome(ctx, service, config, change, before, status, leaf)
+
+
+def _set_up_host(
+    ctx: CLIContext,
+    config: ServiceDescription,
+    previous: ServiceDescription | None,
+    change: ServiceChange,
+    steps: list[UndoableStep],
+) -> None:
+    destination.apply(ctx, steps)
+    if not change.keeps_command:
+        _update_polkit_rule(ctx, config, previous)
+    output.warn_about_copies(ctx, config, previous)
+    if change.container and not ctx.json:
+        service_container.print_notes(ctx, config, change.container)
+
+
+def _print_outcome(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceDescription,
+    change: ServiceChange,
+    before: _Before,
+    status: ServiceStatus,
+    leaf: LeafSummary,
+) -> int:
+    report, is_new = status.report, leaf != before.leaf
+    instructions = _build_instructions(config, leaf, change.preset, change.container)
+    changes = []
+    if before.config and before.leaf:
+        changes = service_changes.list_changes(
+            before.config, config, before.leaf.names, leaf.names, change
+        )
+    if ctx.json:
+        payload = {"service": config.label, "not_after": format_rfc3339(leaf.not_after)}
+        payload |= {"files": report.place, "served": report.state, **instructions._asdict()}
+        payload |= {"dns": to_builtins(dns.check_names(ctx, service))}
+        changed = is_new or config != before.config
+        schema = "cert-edit" if change.is_edit else "cert-add"
+        ctx.screen.print_json_at_end(schema, payload | {"changed": changed, "changes": changes})
+    else:
+        output.print_result(ctx, service, config, status, leaf, change, is_new=is_new)
+        for line in changes:
+            ctx.screen.line(f"changed {line}")
+        _print_dns_notes(ctx, service, change, before.config, config, before.leaf)
+        output.print_names_without_site(ctx, change.preset, report, before.leaf, leaf)
+    if not change.is_edit:
+        output.warn_about_ineffective_options(ctx, service, config, change.names, leaf)
+    report = _warn_about_dropped_probes(ctx, config, report)
+    return output.print_next_steps(ctx, service, config, report, change.preset, instructions)
+
+
+def _end_removed_sites(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceDescription,
+    request: CommandRequest,
+    removed: tuple[str, ...],
+    own_sites: list[str],
+) -> ServiceStatus | None:
+    """Stop testing the sites of the names that are gone. Return the status, if it has changed."""
+    if not removed or (leaf := service.read_leaf()) is None:
+        return None
+    protected_sites.end(ctx, protected_sites.list_removed(own_sites, removed, leaf.names))
+    ended = tuple(
+        site.label
+        for site in read_sites(service.path) or ()
+        if site.is_required and protected_sites.is_removed(site.name, removed, leaf.names)
+    )
+    if not ended:
+        return None
+    # While the old certificate was live, a site could have passed its test and undone the reset.
+    required = tuple(site for site in config.require_crl_test if site not in ended)
+    config = replace(config, require_crl_test=required)
+    request = service.submit(config, replace(request, reset_crl_test=ended))
+    protected_sites.print_ended(ctx, ", ".join(ended))
+    return service.wait(ctx, config, request)
+
+
+def _warn_about_dropped_probes(
+    ctx: CLIContext, config: ServiceDescription, report: DeploymentReport
+) -> DeploymentReport:
+    """Return the report without a fault that only says that the service has no probes left.
+
+    The command did what it was asked to, and scripts rely on its exit status 0.
+    """
+    if config.probes or not report.fails_crl_test:
+        return report
+    ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, report.detail, config.label)
+    return replace(report, detail="")
+
+
+def _print_dns_notes(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    change: ServiceChange,
+    previous: ServiceDescription | None,
+    config: ServiceDescription,
+    before: LeafSummary | None,
+) -> None:
+    """An edit needs other records only if it adds a name, or probes another address."""
+    keeps_probes = previous is not None and previous.probes == config.probes
+    if ctx.verbose or before is None or not (change.is_edit and keeps_probes):
+        dns.print_notes(ctx, service)
+    elif (leaf := service.read_leaf()) and set(leaf.names) - set(before.names):
+        dns.print_notes(ctx, service, skipped=before.names)
+
+
+def _plan(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceDescription,
+    previous: ServiceDescription | None,
+    names: tuple[str, ...],
+) -> tuple[ServiceDescription, list[UndoableStep]]:
+    config, steps = destination.plan(ctx, config, previous)
+    if config.place:
+        host_dir = ctx.paths.certificates / service.host
+        destination.require_no_unrelated_files_overwritten(
+            config, names, list_configs(service.directory), host_dir
+        )
+    return config, steps
+
+
+def _try_grant(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceDescription,
+    change: ServiceChange,
+) -> bool:
+    """Grant the names if this host may, and return whether nothing is left to ask for."""
+    if not change.names and (change.is_edit or config.use != "client"):
+        return True
+    api = ctx.create_api_client()
+    is_granted = service_grants.try_grant(
+        api, config, change.names, service.host, share=change.share
+    )
+    if change.share and not is_granted:
+        ctx.screen.print_note("on this host, a shared name still needs an operator's approval")
+    return is_granted
+
+
+def _build_instructions(
+    config: ServiceDescription,
+    leaf: LeafSummary,
+    preset: str | None,
+    container: Container | None,
+) -> presets.Instructions:
+    instructions = presets.Instructions("")
+    if preset:
+        with run_as_root_if_started_as_root():
+            instructions = presets.load()[preset].build_instructions(config, leaf.names)
+    elif container:
+        instructions = service_container.build_instructions(config, container)
+    return instructions
+
+
+def _update_polkit_rule(
+    ctx: CLIContext, config: ServiceDescription, previous: ServiceDescription | None
+) -> None:
+    """Add a polkit rule if the service's command needs one, as `hook add` does."""
+    if previous is not None and previous.command not in {(), config.command}:
+        polkit.remove_polkit_rule_for_hook(ctx.home, config.label)
+    if not config.command:
+        return
+    try:
+        if grant := polkit.find_polkit_grant_for_command(ctx.settings, config.command):
+            applied = polkit.install_polkit_rule_for_hook(ctx.home, config.label, grant)
+            ctx.screen.print_note(applied.description)
+    except MeshError as error:
+        ctx.screen.warn(
+            ProblemCode.POLKIT_RULE_FAILED,
+            f"{error.detail}; sudo certmesh cert add --reload UNIT needs no rule",
+        )
+
+
+def _require_deployed(
+    ctx: CLIContext,
+    service: certs.ServiceFiles,
+    config: ServiceDescription,
+    status: ServiceStatus | None,
+    names: tuple[str, ...],
+) -> LeafSummary:
+    """Return the live certificate if it has all names and only a port may still lack it."""
+    label, leaf = config.label, service.read_leaf()
+    if leaf is None:
+        raise certs.build_incomplete_error(ctx, f"{label} has no certificate yet", status)
+    if status is None or not _is_in_place(service, config, status):
+        raise certs.build_incomplete_error(
+            ctx, f"the certificate of {label} is not deployed", status
+        )
+    if missing := [name for name in names if name not in leaf.names]:
+        summary = f"the certificate of {label} lacks {', '.join(missing)}"
+        if status.awaits_approval or status.report.step == "issue":
+            raise certs.build_incomplete_error(ctx, summary, status)
+        raise ConflictError(
+            summary,
+            hint=f"run on the primary: certmesh cert grant {label} --to {service.host} "
+            f"{output.format_repeated_option('--name', missing)}; then repeat this "
+            "command",
+        )
+    if status.report.step == "issue":
+        raise certs.build_incomplete_error(
+            ctx, f"the certificate of {label} was not renewed", status
+        )
+    return leaf
+
+
+def _is_in_place(
+    service: certs.ServiceFiles, config: ServiceDescription, status: ServiceStatus
+) -> bool:
+    """Return whether the files were copied and loaded, whether or not a port serves them yet.
+
+    A distribution's service often serves a placeholder certificate until it is configured.
+    """
+    report = status.report
+    if report.state == "stale":
+        result = read_last_deployment_result(service.path)
+        return result.is_partial or (config.destination.has_reload and not result.is_final)
+    return report.state in {"served", "installed"}

@@ -1,0 +1,176 @@
+"""Turn the options of `cert add` and `cert edit` into a service's complete description."""
+
+import os
+import re
+from collections.abc import Mapping
+from ipaddress import ip_address
+from typing import Any
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.commands.cert.services import (
+    certs,
+    presets,
+)
+from broker.cli.commands.cert.services import container as service_container
+from broker.cli.commands.cert.services.changes import ServiceChange
+from broker.cli.context import CLIContext
+from broker.cli.probe_option import NO_PROBE
+from broker.cli.service import hook_problems, polkit
+from broker.cli.user_files import expand_user_path
+from broker.common.deploy.containers import Container
+from broker.common.deploy.service import (
+    HOOK_TIMEOUT_MS,
+    PROBE_WAIT_MS,
+    ServiceDescription,
+)
+from broker.common.duration import Duration
+from broker.common.text import TEXT_LENGTH_MAX
+from broker.wire.hostname import normalize_dns_name
+
+WAIT_MS_MAX = 300_000
+INTERVAL_MS_MIN, INTERVAL_MS_MAX = 40_000, 86_400_000
+UNITS_MAX = 8
+_UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
+
+
+def set_options(entered: ServiceDescription, options: Mapping[str, Any]) -> ServiceDescription:
+    """Put the parameters that click has parsed into a description's entered form."""
+    fields = dict(options)
+    reload = fields.pop("reload", () if entered.restart else entered.units)
+    restart = fields.pop("restart", entered.units if entered.restart else ())
+    for name in ("probe_wait", "hook_timeout"):
+        if name in fields:
+            fields[f"{name}_ms"] = _check_wait(f"--{name.replace('_', '-')}", fields.pop(name))
+    if "probe_interval" in fields:
+        fields["probe_interval_ms"] = _check_interval(fields.pop("probe_interval"))
+    units = _check_units(reload, restart)
+    return replace(entered.with_units(units, restart=any(restart)), **fields)
+
+
+def _check_wait(option: str, wait: Duration | None) -> int:
+    if wait is not None and not 0 < wait.ms <= WAIT_MS_MAX:
+        raise click.UsageError(f"{option} must be between 1ms and 5m")
+    return wait.ms if wait else 0
+
+
+def _check_interval(interval: Duration | None) -> int:
+    if interval is not None and not INTERVAL_MS_MIN <= interval.ms <= INTERVAL_MS_MAX:
+        raise click.UsageError("--probe-interval must be between 40s and 1d")
+    return interval.ms if interval else 0
+
+
+def _check_units(reload: tuple[str, ...], restart: tuple[str, ...]) -> tuple[str, ...]:
+    if reload and restart:
+        raise click.UsageError("give either --reload or --restart, not both")
+    option = "--restart" if restart else "--reload"
+    units = tuple(dict.fromkeys(filter(None, reload or restart)))
+    if len(units) > UNITS_MAX:
+        raise click.UsageError(f"{option} takes at most {UNITS_MAX} units")
+    if invalid := [unit for unit in units if not _UNIT.fullmatch(unit)]:
+        raise click.UsageError(
+            f"{option} takes the name of one systemd unit, not {invalid[0]!r}; put a command at "
+            "the end, after --"
+        )
+    return units
+
+
+def fill_in_defaults(
+    ctx: CLIContext, entered: ServiceDescription, preset: str | None
+) -> tuple[ServiceDescription, Container | None]:
+    """Add what follows from --for, --container and --run-as. Also return the container, if any."""
+    has_no_probe = entered.probes == NO_PROBE
+    config = replace(entered, probes=()) if has_no_probe else entered
+    container = None
+    if config.container:
+        config, container = service_container.fill_in(ctx, config, preset)
+    if preset:
+        config = presets.load()[preset].fill_in(config)
+    if has_no_probe:
+        config = replace(config, probes=(), probe_wait_ms=entered.probe_wait_ms)
+    return fill_in_root_defaults(_choose_who_runs_command(ctx, config)), container
+
+
+def _choose_who_runs_command(ctx: CLIContext, config: ServiceDescription) -> ServiceDescription:
+    """Hand COMMAND to the root helper if it is for root and the node cannot become root."""
+    is_for_helper = config.run_as == "root" and not hook_problems.is_root_node(ctx.settings)
+    if config.command and polkit.is_grantable(config.command):
+        run_as = hook_problems.choose_user_for_systemctl(ctx.settings, config.run_as)
+        config = replace(config, run_as=run_as)
+    elif config.command and is_for_helper:
+        config = replace(config, root_command=config.command, command=(), run_as="")
+    polkit.check_hook_can_run_as_user(
+        ctx.settings,
+        config.run_as,
+        hint="omit --run-as, or use: --run-as root -- runuser -u USER -- COMMAND",
+    )
+    return config
+
+
+def fill_in_root_defaults(config: ServiceDescription) -> ServiceDescription:
+    if not (config.root_command or config.container):
+        return config
+    # Root must not read from a directory in which the node could put symlinks.
+    return replace(fill_in_place(config), user=config.user or "root")
+
+
+def fill_in_place(config: ServiceDescription) -> ServiceDescription:
+    return replace(config, place=config.place or f"/etc/ssl/certmesh/{config.label}")
+
+
+def finish(config: ServiceDescription) -> ServiceDescription:
+    """Check the settings against each other, and return them as they are stored."""
+    certs.check_label(config.label)
+    _require_companions(config)
+    if any(len(word) > TEXT_LENGTH_MAX for word in config.command + config.root_command):
+        raise click.UsageError(
+            f"an argument of COMMAND has more than {TEXT_LENGTH_MAX} characters; put it in a script"
+        )
+    return replace(
+        config,
+        place=config.place and os.path.abspath(expand_user_path(config.place)),  # noqa: PTH100 (do not resolve symlinks)
+        probe_wait_ms=config.probe_wait_ms or PROBE_WAIT_MS,
+        hook_timeout_ms=config.hook_timeout_ms or HOOK_TIMEOUT_MS,
+        require_crl_test=normalize_sites(config.require_crl_test),
+    )
+
+
+def _require_companions(config: ServiceDescription) -> None:
+    reload = "--reload UNIT, --container NAME or a COMMAND"
+    for option, value, companion, usage in (
+        ("--user", config.user, config.place, "--to DIR"),
+        ("--group-readable", config.group_readable, config.place, "--to DIR"),
+        ("--pkcs12", config.pkcs12, config.place, "--to DIR"),
+        ("--probe-wait", config.probe_wait_ms, config.probes, "--probe TARGET"),
+        ("--probe-interval", config.probe_interval_ms, config.probes, "--probe TARGET"),
+        ("--hook-timeout", config.hook_timeout_ms, config.has_reload, reload),
+        ("--crl-reload", config.crl_reload, config.has_reload, reload),
+    ):
+        if value and not companion:
+            raise click.UsageError(f"{option} requires {usage}")
+
+
+def normalize_sites(sites: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(map(str.lower, sites)))
+
+
+def build_change(
+    names: tuple[str, ...],
+    removed: tuple[str, ...],
+    reset_crl_test: tuple[str, ...],
+    *,
+    share: bool,
+) -> ServiceChange:
+    """Normalize the options that apply only once."""
+    names, removed = tuple(map(_normalize_name, names)), tuple(map(_normalize_name, removed))
+    if both := set(names) & set(removed):
+        raise click.UsageError(f"{min(both)} is in both --name and --remove-name")
+    return ServiceChange(names, removed, normalize_sites(reset_crl_test), share)
+
+
+def _normalize_name(name: str) -> str:
+    try:
+        return str(ip_address(name))
+    except ValueError:
+        return normalize_dns_name(name)

@@ -1,0 +1,45 @@
+"""Spell out a service's description as the options of `certmesh cert add`."""
+
+from collections.abc import Iterable, Sequence
+
+from broker.common.deploy.service import ServiceDescription
+from broker.common.duration import format_duration_exact
+
+
+def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[str]:
+    """Return the words after `certmesh`, for a description in its entered form."""
+    default = ServiceDescription(entered.label)
+    crl_reload = {True: ["--crl-reload"], False: ["--no-crl-reload"], None: []}
+    return [
+        *("cert", "add", entered.label),
+        *_repeat("--name", names),
+        *_value("--use", entered.use or ""),
+        *_value("--to", entered.place),
+        *_value("--user", entered.user),
+        *(["--group-readable"] if entered.group_readable else []),
+        *(["--pkcs12"] if entered.pkcs12 else []),
+        *_repeat("--restart" if entered.restart else "--reload", entered.units),
+        *_value("--container", entered.container),
+        *crl_reload[entered.crl_reload],
+        *_value("--key", "" if entered.key == default.key else entered.key),
+        *(["--dns-common-name"] if entered.dns_common_name else []),
+        *_repeat("--probe", entered.probes),
+        *_duration("--probe-wait", entered.probe_wait_ms),
+        *_duration("--probe-interval", entered.probe_interval_ms),
+        *_repeat("--require-crl-test", entered.require_crl_test),
+        *_duration("--hook-timeout", entered.hook_timeout_ms),
+        *_value("--run-as", entered.run_as),
+        *(["--", *entered.command] if entered.command else []),
+    ]
+
+
+def _value(option: str, value: str) -> list[str]:
+    return [option, value] if value else []
+
+
+def _duration(option: str, value_ms: int) -> list[str]:
+    return [option, format_duration_exact(value_ms)] if value_ms else []
+
+
+def _repeat(option: str, values: Iterable[str]) -> list[str]:
+    return [word for value in values for word in (option, value)]
