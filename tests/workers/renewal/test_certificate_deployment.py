@@ -13,8 +13,10 @@ from broker.common.errors import CSRRejectedError
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.work import InstallResult
+from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.small_ca import DAY, DOMAIN, SmallCA
 from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.hookset import HookSet
 from workers.renewal.outcomes import EXITED, STILL_SERVES
@@ -289,11 +291,13 @@ def test_deployment_goes_from_stale_to_served_once_the_port_serves_new_certifica
     )
     result = deploy_new_certificate(deployer, ca)
     assert (result.state, deployer.build_deployment_report().state) == ("stale", "stale")
-    deployer.check_ports()
-    assert deployer.build_deployment_report().state == "stale"
-    served[0] = result.serial
-    deployer.check_ports()
-    assert deployer.build_deployment_report().state == "served"
+    with install_fake_clock() as clock:
+        deployer.check_ports()
+        assert deployer.build_deployment_report().state == "stale"
+        served[0] = result.serial
+        clock.advance(CHECK_INTERVAL_MS)  # a check before it is due probes nothing
+        deployer.check_ports()
+        assert deployer.build_deployment_report().state == "served"
 
 
 def test_deployment_interrupted_before_its_hooks_is_resumed_once(
