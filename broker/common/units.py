@@ -24,3 +24,11 @@ def compute_due_time(not_before: int, not_after: int, fraction: float) -> UnixSe
     """Return when a host, service or SSH certificate has used `fraction` of its lifetime."""
     issued_at = not_before + BACKDATE_S
     return UnixSeconds(int(issued_at + (not_after - issued_at) * fraction))
+
+
+def compute_overdue_notice_s(lifetime_s: int) -> int:
+    """Return how long before its expiry a certificate that an ACME client renews is overdue.
+
+    Most clients renew at two thirds of the lifetime, and this allows them another tenth.
+    """
+    return lifetime_s * 7 // 30

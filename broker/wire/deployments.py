@@ -15,6 +15,7 @@ STORED_MAX = 4
 """Limit on the service certificates in one report. Those that need attention come first."""
 
 SUCCESSOR_LENGTH_MAX = 253
+SOURCE_NAMES_MAX = 100
 
 DeploymentStep = Literal["", "issue", "copy", "reload", "probe"]
 """The step at which a deployment failed, or empty.
@@ -29,6 +30,15 @@ class StoredCertificate(Body, frozen=True):
 
     serial: ids.Hex
     not_after: ids.UnixSeconds
+
+
+class SourceReport(Body, frozen=True):
+    """The files that another program renews, and the issuer and names of the live certificate."""
+
+    certificate: ids.Text
+    key: ids.Text = ""
+    issuer: ids.Text = ""
+    names: Annotated[tuple[ids.Text, ...], Meta(max_length=SOURCE_NAMES_MAX)] = ()
 
 
 class DeploymentReport(Body, frozen=True):
@@ -52,6 +62,8 @@ class DeploymentReport(Body, frozen=True):
     `is_unverified` means that its ports show no fault, but a wildcard could not be confirmed.
     `approval_hint` is the CA's advice on how to approve the request, if nothing else is missing.
     `successor` is the container that runs in place of the service's, as in a renamed project.
+    `source` is null unless another program renews the certificate, which the CA then knows nothing
+    about.
     """
 
     label: ids.Host
@@ -72,6 +84,17 @@ class DeploymentReport(Body, frozen=True):
     is_unverified: bool = False
     approval_hint: ids.Text = ""
     successor: Annotated[str, Meta(max_length=SUCCESSOR_LENGTH_MAX)] = ""
+    source: SourceReport | None = None
+
+    @property
+    def needs_ca_at(self) -> ids.UnixSeconds | None:
+        """When the service stops working if there is no CA, or None if it does not."""
+        return None if self.source else self.not_after
+
+    @property
+    def has_source_fault(self) -> bool:
+        """Whether the other program's files are overdue or were refused, and nothing worse."""
+        return self.source is not None and self.step == "issue"
 
 
 DeploymentReports = Annotated[tuple[DeploymentReport, ...], Meta(max_length=DEPLOYMENTS_MAX)]
@@ -179,13 +202,17 @@ class Deployment(Body, frozen=True):
     hint: ids.Text = ""
     observed_at: ids.UnixSeconds | None = None
     names: tuple[ids.Text, ...] = ()
-    """The names granted to a service. Only a key holder knows them."""
+    """The names of a service. Only a key holder knows those that the CA has granted."""
     summary: ids.Text = ""
     """`problem` without the underlying error, if it quotes one."""
     command: ids.Text = ""
     """The command to run on `host`, if `hint` ends with one."""
     advice: ids.Text = ""
     """What `hint` says before `command`, if there is a command."""
+    source: ids.Text = ""
+    """The certificate file that another program renews, or empty if the mesh's CA issues it."""
+    issuer: ids.Text = ""
+    """Who issued the certificate from `source`."""
 
     @property
     def action(self) -> Action:

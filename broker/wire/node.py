@@ -328,6 +328,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     """When the newest copy of the CA's backup that this host keeps was made."""
     lent_targets: tuple[ids.Text, ...] = ()
     """The kinds of alert targets that this host holds in order to report the CA's failure."""
+    older_key_holders: tuple[ids.Host, ...] | None = None
+    """Those that are known to run release 0.5.0 or earlier. Null if this node does."""
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -449,6 +449,8 @@ class ProblemCode(StrEnum):
     """A unit cannot reload, so each revocation restarts it."""
     SERVICE_REVOKED = "service.revoked"
     """A service uses a revoked certificate."""
+    SERVICE_SOURCE = "service.source"
+    """The files that another program renews for a service are overdue, or were refused."""
     SERVICE_STALE = "service.stale"
     """A service does not serve its new certificate."""
     SERVICE_WAITING = "service.waiting"

@@ -121,13 +121,14 @@ SERVICE_CERTIFICATE = msgspec.defstruct(
         *((name, str) for name in ("service", "ends_in", "files", "trouble", "served", "state")),
         ("names", list[str]),
         ("not_after", TIME | None),
-        ("refusal", str),
+        *((name, str) for name in ("refusal", "source", "issuer")),
     ],
 )
 MESH_SERVICE = msgspec.defstruct(
     "MeshService",
     [
         *((name, str) for name in ("service", "host", "ends_in", "files", "trouble", "state")),
+        *((name, str) for name in ("source", "issuer")),
         ("names", list[str]),
         ("not_after", TIME | None),
     ],

@@ -41,6 +41,7 @@ from workers.renewal.hookset import HookSet, build_hook_environment
 from workers.renewal.probe import TLSPortProber
 from workers.shared.certificates.leaf_validation import parse_certificate
 from workers.shared.certificates.store import CertificateStore, RepairResult
+from workers.shared.certificates.store import InstallResult as StoredResult
 from workers.shared.certificates.versions import LiveCertificate
 
 
@@ -77,7 +78,11 @@ class CertificateDeployer(msgspec.Struct, dict=True):
     def install_and_deploy(
         self, leaf: bytes, issuing: bytes, *roots: bytes, cross: bytes = b""
     ) -> InstallResult:
-        """Install and deploy a certificate for the pending key, and return the result.
+        """Install and deploy a certificate for the pending key, and return the result."""
+        return self.deploy_new(lambda: self.store.install(leaf, issuing, *roots, cross=cross))
+
+    def deploy_new(self, install: Callable[[], StoredResult]) -> InstallResult:
+        """Deploy the certificate that `install` makes live, and return the result.
 
         Raises:
             MeshError: The certificate was not installed, and nothing changed.
@@ -87,7 +92,7 @@ class CertificateDeployer(msgspec.Struct, dict=True):
         self._run_pre_hooks(event, before)
         # Hold the lock so that a worker starting now does not treat this deployment as interrupted.
         with self._try_lock_deployment():
-            installed = self.store.install(leaf, issuing, *roots, cross=cross)
+            installed = install()
             live = self.store.load_live_certificate()
             if live is None or live.serial != installed.serial:
                 raise NotFoundError(

@@ -123,9 +123,17 @@ def run_together(probes: Sequence[Callable[[], object]], waiter: HookProcessWait
 
 
 def fetch_served_certificate(
-    target: str, name: str, roots: Sequence[bytes] = (), revoked_serials: Container[str] = ()
+    target: str,
+    name: str,
+    roots: Sequence[bytes] = (),
+    revoked_serials: Container[str] = (),
+    *,
+    is_public: bool = False,
 ) -> ServedCertificate:
-    """Return the certificates served for SNI `name`, or a result without a serial if TLS fails."""
+    """Return the certificates served for SNI `name`, or a result without a serial if TLS fails.
+
+    With `is_public`, the `roots` are unrelated CAs, and not those of a rollover.
+    """
     try:
         parsed = parse_tls_probe_target(target)
         found = socket.getaddrinfo(parsed.host, parsed.port, type=socket.SOCK_STREAM)
@@ -147,20 +155,27 @@ def fetch_served_certificate(
     if len({chain.address for chain in chains}) == 1:
         chains = tuple(replace(chain, address="") for chain in chains)
     try:
-        first, *others = (_examine(chain, name, roots, revoked_serials) for chain in chains)
+        first, *others = (
+            _examine(chain, name, roots, revoked_serials, is_public=is_public) for chain in chains
+        )
     except PARSE_ERRORS:
         return ServedCertificate(problem="it presented a malformed certificate")
     return replace(first, others=tuple(others))
 
 
 def _examine(
-    chain: PresentedChain, name: str, roots: Sequence[bytes], revoked_serials: Container[str]
+    chain: PresentedChain,
+    name: str,
+    roots: Sequence[bytes],
+    revoked_serials: Container[str],
+    *,
+    is_public: bool,
 ) -> ServedCertificate:
     """Judge a chain. One that was accepted is verified again only now and then, or at expiry."""
     key, now = (chain, name, tuple(roots)), wall_clock_s()
     served, valid = _accepted.get(key, (None, range(0)))
     if served is None or now not in valid:
-        served = _verify(chain, name, roots, now)
+        served = _verify(chain, name, roots, now, is_public=is_public)
         if len(_accepted) >= ACCEPTED_MAX:
             _accepted.clear()
         if not served.problem:
@@ -172,7 +187,7 @@ def _examine(
 
 
 def _verify(
-    chain: PresentedChain, name: str, roots: Sequence[bytes], now: UnixSeconds
+    chain: PresentedChain, name: str, roots: Sequence[bytes], now: UnixSeconds, *, is_public: bool
 ) -> ServedCertificate:
     certificates = chain.certificates
     leaf = load_third_party_certificate(certificates[0])
@@ -190,6 +205,6 @@ def _verify(
             detail = f"{problem.detail}; have the service load fullchain.pem"
             return replace(served, problem=detail, lacks_intermediate=True)
         return replace(served, problem=problem.detail)
-    if chain_check.lacks_cross_certificate(certificates, roots, now):
+    if not is_public and chain_check.lacks_cross_certificate(certificates, roots, now):
         return replace(served, remark=chain_check.MISSING_CROSS_CERTIFICATE)
     return served

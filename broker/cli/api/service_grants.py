@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.api.client import APIClient, quote_path_segment
 from broker.common.deploy.service import ServiceDescription
-from broker.common.errors import MalformedMessageError, NotFoundError, NotPrimaryError
+from broker.common.errors import MalformedMessageError, MeshError, NotFoundError, NotPrimaryError
 from broker.wire import guests as wire
 from broker.wire.deployments import Deployment, DeploymentsView
 
@@ -91,3 +91,11 @@ def list_deployed(api: APIClient, host: str = "", kind: str = "service") -> list
         if not view.next_after:
             return entries
         query["after"] = view.next_after
+
+
+def list_public(api: APIClient, host: str = "") -> list[Deployment]:
+    """Return the services that other programs renew. No revocation depends on this answer."""
+    try:
+        return [one for one in list_deployed(api, host) if one.source]
+    except MeshError:
+        return []

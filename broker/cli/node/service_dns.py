@@ -51,11 +51,11 @@ def list_own_addresses(settings: Settings) -> tuple[str, ...]:
 
 
 def read_servers(settings: Settings, directory: Path, label: str = "") -> list[ServiceAddresses]:
-    """Return this host's services that have a server certificate, or only the one with `label`."""
+    """Return this host's services with a server certificate from the CA, or only `label`."""
     servers = []
     for config in list_configs(directory):
         file = directory / config.label / "live" / "cert.pem"
-        if label in {"", config.label} and read_leaf_use(file) == "server":
+        if label in {"", config.label} and not config.source and read_leaf_use(file) == "server":
             names = read_leaf_summary(file).names
             servers.append(ServiceAddresses(names, config.probes, list_own_addresses(settings)))
     return servers

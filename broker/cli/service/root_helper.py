@@ -114,8 +114,10 @@ class RootHelper(msgspec.Struct, frozen=True):
     def remove_description(self, label: str) -> None:
         """Remove a service's description, and the helper if that was the last one."""
         if self.is_installed:
-            for suffix in (helper.BACKUP_SUFFIX, ".json"):
-                (self._descriptions / f"{label}{suffix}").unlink(missing_ok=True)
+            private = helper.locate_private_files(self._descriptions, label)
+            private.password_backup.unlink(missing_ok=True)
+            shutil.rmtree(private.source_keys, ignore_errors=True)
+            (self._descriptions / f"{label}.json").unlink(missing_ok=True)
             if not any(self._descriptions.glob("*.json")):
                 self.uninstall()
 

@@ -1,6 +1,8 @@
 """Keep a node's service certificates deployed when it moves into the system unit."""
 
+import shutil
 from collections.abc import Generator, Iterator
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -13,6 +15,7 @@ from broker.cli.service.undoable_steps import UndoableStep
 from broker.cli.service.unit import ACCOUNT
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.service import (
+    SOURCE_KEYS_DIR,
     SavedService,
     ServiceDescription,
     read_saved,
@@ -38,6 +41,9 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
         if move.from_root and (config.place or config.destination.has_reload):
             destinations[config.label] = replace(config.destination, user=config.user or "root")
             config = replace(config, helper=helper.socket)
+            if (keys := directory / config.label / SOURCE_KEYS_DIR).is_dir():
+                # The node's new user must not get them, and the helper reads the source again.
+                yield UndoableStep(f"delete {keys}", partial(shutil.rmtree, keys))
         elif obstacle := _find_place_obstacle(move, config):
             yield obstacle
         config = yield from _convert_command(move, config)
@@ -48,7 +54,8 @@ def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
 
 
 def _find_place_obstacle(move: UnitConversion, config: ServiceDescription) -> Obstacle | None:
-    if not config.place or config.helper or Path(config.place).is_relative_to(move.ctx.home):
+    is_inside = Path(config.place).is_relative_to(move.ctx.home) and not config.source
+    if not config.place or config.helper or is_inside:
         return None
     show = move.ctx.format_command(f"cert show {config.label}")
     hint = f"start the node, and run with sudo the line that this prints: {show}"

@@ -89,6 +89,18 @@ def format_name(name: x509.Name) -> str:
     return truncate(replace_unprintable(text), NAME_LENGTH_MAX) or "(empty)"
 
 
+def format_issuer(certificate: x509.Certificate) -> str:
+    """Return the issuer as people know it, such as `Let's Encrypt R11`."""
+    issuer = certificate.issuer
+    organization, name = (
+        next((str(part.value) for part in issuer.get_attributes_for_oid(oid)), "")
+        for oid in (x509.NameOID.ORGANIZATION_NAME, x509.NameOID.COMMON_NAME)
+    )
+    is_named = organization.partition(" ")[0].lower() in name.lower()
+    text = name if is_named else f"{organization} {name}".strip()
+    return truncate(replace_unprintable(text), NAME_LENGTH_MAX) or format_name(issuer)
+
+
 def _verify(
     leaf: x509.Certificate,
     intermediates: list[x509.Certificate],

@@ -12,7 +12,7 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
     crl_reload = {True: ["--crl-reload"], False: ["--no-crl-reload"], None: []}
     return [
         *("cert", "add", entered.label),
-        *_repeat("--name", names),
+        *(entered.source.options if entered.source else _repeat("--name", names)),
         *_value("--use", entered.use or ""),
         *_value("--to", entered.place),
         *_value("--user", entered.user),

@@ -36,18 +36,22 @@ _CORRECTED_SCRIPTS = {
 def run_recorded(destination: Destination) -> None:
     """Run a service's command on the host, with the hook variables that name its copies."""
     directory = destination.directory
-    variables = {
-        "CERTMESH_LIVE_DIR": directory,
-        "RENEWED_LINEAGE": directory,
-        "RENEWED_DOMAINS": " ".join(lineage.read_domains(Path(directory))) if directory else "",
-        "CERTMESH_KEY": f"{directory}/key.pem",
-        "CERTMESH_CHAIN": f"{directory}/chain.pem",
-        "CERTMESH_FULLCHAIN": f"{directory}/fullchain.pem",
-    }
+    domains = lineage.read_domains(Path(directory)) if directory else ()
+    variables = name_copies(directory) | {"RENEWED_DOMAINS": " ".join(domains)}
     command = [_CORRECTED_SCRIPTS.get(word, word) for word in destination.command]
     if problem := programs.find_problem(command):
         raise ReloadError(f"root did not run the command, because {problem}")
     run(command, destination.timeout_ms, variables)
+
+
+def name_copies(directory: str) -> dict[str, str]:
+    return {
+        "CERTMESH_LIVE_DIR": directory,
+        "RENEWED_LINEAGE": directory,
+        "CERTMESH_KEY": f"{directory}/key.pem",
+        "CERTMESH_CHAIN": f"{directory}/chain.pem",
+        "CERTMESH_FULLCHAIN": f"{directory}/fullchain.pem",
+    }
 
 
 def has_systemd() -> bool:

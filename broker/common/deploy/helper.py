@@ -5,6 +5,9 @@ node sends a service's label and its PEM files. The directory, the owner, and th
 command come from that service's description, which only root can write. A compromised node can
 therefore replace the PEM files of the described services and trigger their reloads, and nothing
 else. The helper opens no file of the node, and runs no command that the node supplies.
+
+For a service whose certificate another program renews, the description also names that program's
+files. The helper reads them, and returns the certificates but never the key.
 """
 
 import re
@@ -20,8 +23,6 @@ from broker.common.host.service_files import CERTIFICATE_FILES, TRUST_FILES
 from broker.wire.hostname import is_dns_name
 from broker.wire.json_files import decode_json
 
-BACKUP_SUFFIX = ".password"
-"""The backup of a keystore's password lies beside the description."""
 REQUEST_BYTES_MAX = 32 << 20
 """Leaves room for a CRL with 100,000 entries."""
 
@@ -37,11 +38,15 @@ def serve(descriptions: Path, source: BinaryIO, sink: BinaryIO) -> None:
     try:
         request = _read_request(source)
         destination = read_description(descriptions, request.label)
-        result = steps.run(destination, request, descriptions / f"{request.label}{BACKUP_SUFFIX}")
+        result = steps.run(destination, request, locate_private_files(descriptions, request.label))
     except MalformedMessageError as error:
         result = DeployResult("copy", f"the root helper refused the request: {error.detail}")
     sink.write(msgspec.json.encode(result))
     sink.flush()
+
+
+def locate_private_files(descriptions: Path, label: str) -> steps.PrivateFiles:
+    return steps.PrivateFiles(descriptions / f"{label}.password", descriptions / f"{label}.keys")
 
 
 def encode_description(destination: Destination) -> bytes:
@@ -50,7 +55,8 @@ def encode_description(destination: Destination) -> bytes:
     Release 0.3.0 would ignore a command or a container, and report success without a reload. Such
     a description is therefore put in an array, which that release refuses.
     """
-    value = [destination] if destination.command or destination.container else destination
+    fields = {k: v for k, v in msgspec.to_builtins(destination).items() if v is not None}
+    value = [fields] if destination.command or destination.container else fields
     return msgspec.json.format(msgspec.json.encode(value)) + b"\n"
 
 

@@ -14,6 +14,21 @@ Activity = Literal["running", "stopped", "crashing", "unknown"]
 """What a service's units or container do. `crashing` includes having crashed and stayed down."""
 
 
+class Source(msgspec.Struct, frozen=True):
+    """The files that another program renews, and the names that their certificate must keep.
+
+    As entered, `certificate` may be a directory, `key` may be empty, and there are no `names`.
+    """
+
+    certificate: str
+    key: str = ""
+    names: tuple[str, ...] = ()
+
+    @property
+    def options(self) -> tuple[str, ...]:
+        return ("--from", self.certificate, *(("--from-key", self.key) if self.key else ()))
+
+
 class Destination(msgspec.Struct, frozen=True):
     """Where a service expects its files, and how it loads them.
 
@@ -32,6 +47,7 @@ class Destination(msgspec.Struct, frozen=True):
         command: What root runs after the units' reload, or in `container` instead of a restart.
         container: The name of the container that reads the files, if any.
         engine: The absolute path of that container's `docker` or `podman`.
+        source: Where the certificate and its key come from, if the CA does not issue it.
     """
 
     directory: str = ""
@@ -47,6 +63,7 @@ class Destination(msgspec.Struct, frozen=True):
     command: tuple[str, ...] = ()
     container: str = ""
     engine: str = ""
+    source: Source | None = None
 
     @property
     def has_reload(self) -> bool:
@@ -82,6 +99,8 @@ class DeployRequest(
         recover: Copy and reload nothing, and only start the broken units.
         observe: Change nothing, and only report the service's `Activity`.
         seek_successor: With `observe`, list the other containers if the service's is missing.
+        fetch: Deploy nothing, and only return the certificates that the source has now.
+        keep: With `fetch`, the IDs of the earlier pairs whose keys are still needed.
     """
 
     label: str
@@ -95,6 +114,8 @@ class DeployRequest(
     recover: bool = False
     observe: bool = False
     seek_successor: bool = False
+    fetch: bool = False
+    keep: tuple[str, ...] = ()
 
 
 class DeployResult(msgspec.Struct, frozen=True):
@@ -108,6 +129,7 @@ class DeployResult(msgspec.Struct, frozen=True):
         is_missing: No container has that name, so one that was renamed may have the old files.
         pid: The main process of the observed container, or 0.
         successor: The container that runs in place of the missing one, if one was sought.
+        fullchain: The answer to `fetch`, in PEM. A pair that is refused fails at the step `issue`.
     """
 
     step: DeploymentStep = ""
@@ -120,3 +142,4 @@ class DeployResult(msgspec.Struct, frozen=True):
     is_missing: bool = False
     pid: int = 0
     successor: str = ""
+    fullchain: str = ""

@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from broker.common.deploy.messages import Destination
+from broker.common.deploy.messages import Destination, Source
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.unsafe_dirs import read_file_in_untrusted_directory
 from broker.wire.deployments import DeploymentReport
@@ -22,6 +22,8 @@ from broker.wire.replacement import ServiceSetup
 STATUS_FILE = "status.json"
 TRUST_RECORD_FILE, LOAD_RECORD_FILE = "trust-delivered", "loaded.json"
 """The worker's records of the CA and CRL files that a service has been given, and has loaded."""
+SOURCE_KEYS_DIR = "source-keys"
+"""Where a node that has no root helper keeps the keys of a service's source."""
 PROBE_WAIT_MS, HOOK_TIMEOUT_MS = 10_000, 30_000
 
 
@@ -59,6 +61,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
         engine: See `Destination`.
         require_crl_test: The sites, as PORT or NAME:PORT, that must refuse revoked clients.
         probe_interval_ms: The time between routine probes, or 0 for the default.
+        source: See `Destination`.
     """
 
     label: Host
@@ -86,6 +89,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     engine: Text = ""
     probe_interval_ms: Count = 0
     require_crl_test: tuple[Text, ...] = ()
+    source: Source | None = None
 
     @classmethod
     def start(cls, label: str) -> Self:
@@ -151,6 +155,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
             self.root_command,
             self.container,
             self.engine,
+            self.source,
         )
 
     @property
@@ -197,17 +202,28 @@ class CommandRequest(msgspec.Struct, frozen=True):
 
 
 class SavedService(NamedTuple):
-    """The contents of `LABEL.json`. Every release stores both parts in one flat object."""
+    """The contents of `LABEL.json`. Every release stores both parts in one flat object.
+
+    Release 0.5.0 would ignore a source, and replace its certificate with one from the CA. Such an
+    object is therefore put in an array, which that release refuses.
+    """
 
     config: ServiceDescription
     request: CommandRequest
 
     @classmethod
     def decode(cls, raw: bytes) -> "SavedService":
+        if raw.startswith(b"["):
+            (config,) = decode_json(raw, tuple[ServiceDescription])
+            (request,) = decode_json(raw, tuple[CommandRequest])
+            return cls(config, request)
         return cls(decode_json(raw, ServiceDescription), decode_json(raw, CommandRequest))
 
     def encode(self) -> bytes:
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
+        if self.config.source:
+            return msgspec.json.encode([fields])
+        del fields["source"]
         return msgspec.json.encode(fields)
 
 
@@ -226,6 +242,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
         is_withdrawn: The CA refused a new service. It is neither maintained nor reported, and its
             files remain only to tell the user why.
         is_paused: The worker has stopped retrying a failed deployment.
+        source_fault_at: From when the current refusal of the source's files is reported, or 0.
     """
 
     report: DeploymentReport
@@ -239,6 +256,7 @@ class ServiceStatus(msgspec.Struct, frozen=True):
     refusal: Text = ""
     is_withdrawn: bool = False
     is_paused: bool = False
+    source_fault_at: Count = 0
 
 
 def read_saved(directory: Path, label: str) -> SavedService | None:

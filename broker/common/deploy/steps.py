@@ -3,30 +3,42 @@
 import errno
 import shlex
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from broker.common.deploy import commands, container_lookup, containers, files, units
+from broker.common.deploy import commands, container_lookup, containers, files, source_keys, units
 from broker.common.deploy.messages import DeployRequest, DeployResult, Destination
 from broker.common.host.service_files import TRUST_FILES
 
 
-def run(destination: Destination, request: DeployRequest, password_backup: Path) -> DeployResult:
+class PrivateFiles(NamedTuple):
+    """Where whoever runs the steps keeps a service's secrets between requests."""
+
+    password_backup: Path
+    source_keys: Path
+
+
+def run(destination: Destination, request: DeployRequest, private: PrivateFiles) -> DeployResult:
     """Carry out a request, and return the step that failed, if any."""
+    if request.fetch:
+        return source_keys.fetch(destination.source, request, private.source_keys)
     if request.observe:
         return _observe(destination, request)
     if request.recover:
         return units.reload(destination, request)
     directory, pems, is_foreign = destination.directory, request.files, False
     try:
+        if destination.source:
+            pems = source_keys.add_key_files(pems, private.source_keys)
         if directory and request.keep_foreign_ca:
             is_foreign = files.has_foreign_ca(destination, pems.get("ca.pem", b""))
         if is_foreign:
             pems = {name: pem for name, pem in pems.items() if name not in TRUST_FILES}
         request = replace(request, files=pems)
         if directory and not request.verify:
-            _copy(destination, request, password_backup)
-        elif directory and (changed := _compare(destination, request, password_backup)):
+            _copy(destination, request, private.password_backup)
+        elif directory and (changed := _compare(destination, request, private.password_backup)):
             return DeployResult("copy", f"{directory} lacks the current {', '.join(changed)}")
     except (OSError, LookupError, ValueError) as error:
         reason = _explain(error, request.label, directory)

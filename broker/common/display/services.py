@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 
 from broker.common.display import vocabulary
+from broker.common.errors import ConflictError
 from broker.wire.deployments import Deployment
 
 _RANKS = {"bad": 0, "warn": 1, "plain": 2, "good": 3}
@@ -10,6 +11,23 @@ _RANKS = {"bad": 0, "warn": 1, "plain": 2, "good": 3}
 
 def is_working(entry: Deployment) -> bool:
     return not entry.problem and _get_tone(entry) == "good"
+
+
+def format_names(names: Iterable[str], issuer: str) -> str:
+    """List a service's names, and their issuer unless that is the mesh's CA."""
+    return (", ".join(names) or "-") + (f" (from {issuer})" if issuer else "")
+
+
+def build_revocation_error(subject: str) -> ConflictError:
+    return ConflictError(
+        f"certmesh cannot revoke the certificate of {subject}, because another CA issued it",
+        hint="use the program that renews it, as in certbot revoke",
+    )
+
+
+def describe_revocation(subject: str) -> str:
+    error = build_revocation_error(subject)
+    return f"{error.detail}; {error.hint}"
 
 
 def list_rows(deployments: Iterable[Deployment]) -> list[Deployment]:

@@ -5,10 +5,13 @@ whatever its mode, or can make it a symlink. Every path component inside a world
 must therefore be owned by root or by the current user.
 """
 
+import contextlib
 import errno
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from broker.common.errors import SettingsError
 from broker.common.runtime.paths import Paths
@@ -46,32 +49,79 @@ def reject_dirs_other_users_could_create(paths: Paths) -> None:
 def open_directory_safely(path: Path) -> int:
     """Open a directory for use as `dir_fd`, following only symlinks that no other user controls.
 
-    A symlink is followed only if root or the current user owns both it and its directory. Each
-    component is opened relative to the previous one, so none can be swapped after its check.
+    A symlink is followed only if root or the current user owns both it and its directory.
 
     Raises:
         PermissionError: The path has a symlink that another user could have placed there.
         OSError: The directory cannot be opened.
     """
-    trusted = {ROOT_UID, os.geteuid()}
-    remaining, symlinks = list(path.absolute().parts), 0
+    with _walk(path, follows_other_users=False) as (_, descriptor):
+        return os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=descriptor)
+
+
+def read_file_through_symlinks(path: Path, size_bytes: int) -> bytes:
+    """Read the start of a regular file. Another user's links may lead only to that user's files.
+
+    Raises:
+        PermissionError: A user may have linked the path to a file that is someone else's.
+        OSError: The file cannot be read.
+    """
+    with _walk(path, follows_other_users=True) as (steps, descriptor):
+        file = steps[-1]
+        linkers = {uid for step in steps if step.is_symlink for uid in step.other_users}
+        if linkers - {file.status.st_uid} or file.may_be_foreign_hard_link:
+            raise PermissionError("another user's link leads to a file that is not that user's")
+        if not stat.S_ISREG(file.status.st_mode):
+            raise OSError("it is not a regular file")
+        with Path(f"/proc/self/fd/{descriptor}").open("rb") as opened:
+            return opened.read(size_bytes)
+
+
+class _Step(NamedTuple):
+    """One component of a path, and the directory that has it."""
+
+    status: os.stat_result
+    directory: os.stat_result
+
+    @property
+    def is_symlink(self) -> bool:
+        return stat.S_ISLNK(self.status.st_mode)
+
+    @property
+    def other_users(self) -> set[int]:
+        """Who owns it or its directory, besides root and the current user."""
+        return {self.status.st_uid, self.directory.st_uid} - {ROOT_UID, os.geteuid()}
+
+    @property
+    def may_be_foreign_hard_link(self) -> bool:
+        is_shared = bool(self.directory.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+        has_other_writers = is_shared or bool(self.other_users - {self.status.st_uid})
+        return has_other_writers and stat.S_ISREG(self.status.st_mode) and self.status.st_nlink > 1
+
+
+@contextlib.contextmanager
+def _walk(path: Path, *, follows_other_users: bool) -> Iterator[tuple[list[_Step], int]]:
+    """Resolve a path without opening anything for I/O. Yield its steps, and an `O_PATH` descriptor.
+
+    Each component is opened relative to the previous one, so none can be swapped after its check.
+    """
+    remaining, steps = list(path.absolute().parts), list[_Step]()
     descriptors = [os.open("/", os.O_PATH)]
     try:
         while remaining:
             name, parent = remaining.pop(0), descriptors[-1]
             descriptors.append(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent))
-            status = os.fstat(descriptors[-1])
-            if not stat.S_ISLNK(status.st_mode):
+            steps.append(_Step(os.fstat(descriptors[-1]), os.fstat(parent)))
+            if not steps[-1].is_symlink:
                 continue
-            if not {status.st_uid, os.fstat(parent).st_uid} <= trusted:
+            if steps[-1].other_users and not follows_other_users:
                 message = f"{name!r} in {path} is a symlink that another user controls"
                 raise PermissionError(f"{message}; use the directory's real path")
-            symlinks += 1
-            if symlinks > SYMLINKS_MAX:
+            if sum(step.is_symlink for step in steps) > SYMLINKS_MAX:
                 raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
             remaining[:0] = Path(os.readlink("", dir_fd=descriptors[-1])).parts
             os.close(descriptors.pop())
-        return os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=descriptors[-1])
+        yield steps, descriptors[-1]
     except (FileNotFoundError, NotADirectoryError) as error:
         error.filename = str(path)
         raise

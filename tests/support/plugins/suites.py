@@ -33,8 +33,8 @@ PATHS = {**NODE_PARTS, **PARTS, "heap": PARTS["heap"] + REPEATED_WITH_HEAP_SHARI
 """The only places where a suite has tests. Collecting all the others would take longer."""
 FIRST = (
     *("everyday_events", "app_containers", "machine_replacement", "deployments", "dead_ca"),
-    *("rebuild", "seasons", "debian_releases", "upgrade", "fleet", "one_service"),
-    *("app_polite_probes", "key_secrets", "first_day", "servers_in_use"),
+    *("public_certificates", "rebuild", "seasons", "debian_releases", "upgrade", "fleet"),
+    *("one_service", "app_polite_probes", "key_secrets", "first_day", "servers_in_use"),
     *("postgres_failover", "with_systemd", "recovery_runbook"),
     *("enforcement_report", "crl_reload", "login", "with_keycloak"),
     *("revocation_check", "timer_member", "supervision"),

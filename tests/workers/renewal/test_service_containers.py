@@ -150,7 +150,10 @@ def test_running_container_is_crashing_while_its_engine_restarts_it(restarts, ag
 def test_removed_container_differs_from_a_failing_engine(home, monkeypatch, error, activity):
     monkeypatch.setattr(containers, "_run", Mock(side_effect=units.ReloadError(error)))
     request = DeployRequest("wiki", {}, observe=True)
-    assert steps.run(Destination(container="db"), request, home).activity == activity
+    assert (
+        steps.run(Destination(container="db"), request, steps.PrivateFiles(home, home)).activity
+        == activity
+    )
 
 
 def test_missing_container_is_reported_until_it_runs_again(harness, engine):

@@ -88,7 +88,9 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
     return {
         "authority": await broker.ask(GetCAInfo(), CAInfoView),
         "service_states": {
-            (e.host, e.name): e.state for e in services.entries if e.kind == "service"
+            (e.host, e.name): e.state
+            for e in services.entries
+            if e.kind == "service" and not e.source
         },
         "ssh_states": {e.serial: e.state for e in services.entries if e.kind == "ssh"},
         "scale": axis,

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from broker.common.clock import wall_clock_s
+from broker.common.deploy import commands
 from broker.common.deploy.files import list_names
 from broker.common.deploy.messages import Activity, DeployRequest, DeployResult
 from broker.common.deploy.service import TRUST_RECORD_FILE, ServiceDescription
@@ -84,7 +85,7 @@ class ServiceHooks(HookSet):
         self._delivered_file = directory / TRUST_RECORD_FILE
         self._loaded = LoadRecordFile(directory)
         self._reloader = Reloader(config, directory, waiter)
-        self.container = self._reloader.container
+        self.container, self.fetch_source = self._reloader.container, self._reloader.fetch_source
         self._edits_copies = self._loaded.read().edits_copies
         self._copied_ahead: list[str] = []
         self.on_reload: Callable[[], None] = lambda: None
@@ -167,7 +168,7 @@ class ServiceHooks(HookSet):
 
     def are_copies_current(self, live: Path) -> bool:
         """Return whether the service's directory has the files of the version in `live`."""
-        files = _read_certificate_files(live)
+        files = self._read_certificate_files(live)
         if not self.find_pending_ca_or_crl_change_event():
             files |= self._read_ca_and_crl_files()
         return self._reloader.has_copies_of(files)
@@ -201,7 +202,7 @@ class ServiceHooks(HookSet):
         live = Path(environment["CERTMESH_LIVE_DIR"])
         trust_files = self._read_ca_and_crl_files()
         self._copied_ahead = []
-        result = self._copy_and_reload(_read_certificate_files(live) | trust_files, event)
+        result = self._copy_and_reload(self._read_certificate_files(live) | trust_files, event)
         self.is_reload_skipped = result.is_skipped
         if result.step:
             return [self._describe_failure(event, result)]
@@ -261,6 +262,8 @@ class ServiceHooks(HookSet):
         self, event: str, environment: Mapping[str, str], *, retry: bool
     ) -> list[HookRun]:
         """Run the command that is not root's, with the limits and the log of any other hook."""
+        if self._config.source:  # the node's own directory has no key
+            environment = {**environment, **commands.name_copies(self._config.place)}
         return super().run("deploy", event, environment, retry=retry)
 
     def _describe_failure(self, event: str, result: DeployResult) -> FailedStep:
@@ -338,9 +341,10 @@ class ServiceHooks(HookSet):
                 files[name] = (self._paths.trust / name).read_bytes()
         return files
 
-
-def _read_certificate_files(live: Path) -> dict[str, bytes]:
-    return {name: (live / name).read_bytes() for name in CERTIFICATE_FILES}
+    def _read_certificate_files(self, live: Path) -> dict[str, bytes]:
+        """Whoever keeps the key of a source adds the other files."""
+        names = ("fullchain.pem",) if self._config.source else CERTIFICATE_FILES
+        return {name: (live / name).read_bytes() for name in names}
 
 
 def _digest(trust_files: Mapping[str, bytes]) -> list[str]:

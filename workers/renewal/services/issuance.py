@@ -1,8 +1,9 @@
 """Decides when a service needs a certificate, and asks the CA for it and its names."""
 
-from collections.abc import Callable
+from enum import Enum, auto
 
 from cryptography import x509
+from typing_extensions import override
 
 from broker.common import errors
 from broker.common.certfiles.key_types import get_key_type
@@ -14,7 +15,10 @@ from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from workers.renewal import outcomes
 from workers.renewal.certificate_deployer import CertificateDeployer
+from workers.renewal.deployment import machine
+from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services.context import NodeContext
+from workers.renewal.services.supplier import IssueCertificate, Request, Supplier
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
 from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.push_renewal.report import format_error_with_hint
@@ -27,15 +31,22 @@ REFUSALS = (
 )
 """Answers after which asking for the same names again is pointless."""
 
-IssueCertificate = Callable[[str, RenewServiceBody], IssuedCertificateChain]
-"""Takes a service label and a request, and returns the certificate that the CA issues."""
+
+class _State(Enum):
+    """What a service's certificate needs."""
+
+    CURRENT = auto()
+    """Nothing, until it is due."""
+    UNGRANTED = auto()
+    """The CA has to grant the names before there can be a first certificate."""
+    DUE = auto()
+    """It is missing, old, revoked or from another CA, or `cert renew` asks for a new one."""
+    UNDEPLOYED = auto()
+    """It is good, but its deployment has failed or `cert add` asks for another."""
 
 
-class Issuance:
-    """Requests one service's certificates, and remembers the CA's answer about its names.
-
-    `ServiceStatus` describes the attributes.
-    """
+class Issuance(Supplier):
+    """Requests one service's certificates, and remembers the CA's answer about its names."""
 
     def __init__(
         self,
@@ -51,12 +62,57 @@ class Issuance:
         self.refusal = "" if is_requested else status.refusal
         self.is_withdrawn = status.is_withdrawn and not is_requested
         self.wants_names = bool(saved.request.names) and (is_requested or status.wants_names)
-        self.names_error: errors.MeshError | None = None
 
-    def awaits_approval(self) -> bool:
-        return isinstance(self.names_error, errors.ApprovalPendingError)
+    @override
+    def supply(self, issue: IssueCertificate, request: Request, fraction: float) -> None:
+        deployer = self._deployer
+        state, newest = self._assess(request, fraction)
+        may_change = self.wants_names or (request is Request.ADD and newest is not None)
+        if may_change and (changed := self._request_changed_certificate(issue, newest)):
+            self._deploy(changed)
+        elif state is _State.UNDEPLOYED and newest is not None:
+            deployer.redeploy(newest)
+        elif state is _State.DUE:
+            ask = self._request_first if newest is None else self._request
+            try:
+                issued = ask(issue)
+            except errors.MeshError as error:
+                if isinstance(error, errors.ApprovalDeniedError):  # of a client's default name
+                    self._withdraw_if_new()
+                # The rest of a new configuration applies even if the CA is unreachable.
+                if request is Request.ADD and newest is not None:
+                    deployer.redeploy(newest)
+                raise
+            if issued is not None:
+                self._deploy(issued)
 
-    def request_changed_certificate(
+    @override
+    def get_due_time(self, live: LiveCertificate, fraction: float) -> int:
+        return compute_due_time(live.not_before, live.not_after, fraction)
+
+    def _assess(self, request: Request, fraction: float) -> tuple[_State, LiveCertificate | None]:
+        """Return the state, and the newest usable certificate."""
+        max_age_s = outcomes.PENDING_REUSE_S if request is Request.RENEW else 0
+        criteria = CertificateDeploymentRequirements(
+            self._node.roots, (), fraction, self._crl_file, max_age_s, any_name=True
+        )
+        if undeployed := self._deployer.find_undeployed_certificate(criteria, wall_clock_s()):
+            may_retry = machine.may_retry(self._deployer.state_file.read().progress, wall_clock_s())
+            is_idle = request is Request.NONE and not may_retry
+            return _State.CURRENT if is_idle else _State.UNDEPLOYED, undeployed
+        live = self._deployer.store.load_live_certificate()
+        if live is None and self.wants_names:
+            return _State.UNGRANTED, None
+        if request is Request.RENEW or self._is_renewal_due(live, fraction):
+            return _State.DUE, live
+        return _State.UNDEPLOYED if request is Request.ADD else _State.CURRENT, live
+
+    def _deploy(self, issued: IssuedCertificateChain) -> None:
+        roots = self._node.roots
+        self._deployer.install_and_deploy(issued.leaf, issued.issuing, *roots, cross=issued.cross)
+        self._deployer.store.prune_old_versions()
+
+    def _request_changed_certificate(
         self, issue: IssueCertificate, newest: LiveCertificate | None
     ) -> IssuedCertificateChain | None:
         """Ask for the requested names, and for a certificate unless `newest` already has them."""
@@ -64,7 +120,7 @@ class Issuance:
         same = newest.serial if newest and _matches_key_type_and_cn(newest, self._config) else ""
         issued, self.names_error = None, None
         try:
-            issued = self.request(issue, same, names)
+            issued = self._request(issue, same, names)
         except errors.RenewalNotDueError:
             pass
         except errors.MeshError as error:
@@ -73,27 +129,27 @@ class Issuance:
             elif newest is None or not set(names) <= set(newest.sans):
                 self.names_error = error
                 if isinstance(error, errors.ApprovalDeniedError | errors.NameNotAllowedError):
-                    self.withdraw_if_new()
+                    self._withdraw_if_new()
                 if not isinstance(error, (*REFUSALS, errors.NotFoundError)):
                     return None
         self.wants_names = False
         return issued
 
-    def request_first(self, issue: IssueCertificate) -> IssuedCertificateChain | None:
+    def _request_first(self, issue: IssueCertificate) -> IssuedCertificateChain | None:
         """Ask without names. Return None while a client's default name awaits approval."""
         self.names_error = None
         try:
-            return self.request(issue)
+            return self._request(issue)
         except errors.ApprovalPendingError as error:
             self.names_error = error
             return None
 
-    def withdraw_if_new(self) -> None:
+    def _withdraw_if_new(self) -> None:
         """Give up, unless the service has had a certificate that it may still depend on."""
         has_link = self._deployer.store.live_symlink_path.is_symlink()
         self.is_withdrawn = not has_link and self._deployer.describe_state() is None
 
-    def request(
+    def _request(
         self, issue: IssueCertificate, unless_names_match: str = "", names: tuple[str, ...] = ()
     ) -> IssuedCertificateChain:
         config = self._config
@@ -104,7 +160,7 @@ class Issuance:
             self.names_error = None  # an earlier refusal is no longer news
         return issued
 
-    def is_renewal_due(self, live: LiveCertificate | None, fraction: float) -> bool:
+    def _is_renewal_due(self, live: LiveCertificate | None, fraction: float) -> bool:
         if live is None or is_serial_revoked(self._crl_file, int(live.serial, 16)):
             return True
         if live.has_older_intermediate_than(self._node.store.load_live_certificate()):
@@ -116,7 +172,7 @@ class Issuance:
         # During a CA rollover, a service must trust both roots and chain to the active one.
         if pins[:1] != expected[:1] or set(pins) != set(expected):
             return True
-        return wall_clock_s() >= compute_due_time(live.not_before, live.not_after, fraction)
+        return wall_clock_s() >= self.get_due_time(live, fraction)
 
 
 def _load_leaf(certificate: LiveCertificate) -> x509.Certificate:

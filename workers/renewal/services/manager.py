@@ -31,9 +31,10 @@ from broker.wire.hostname import is_dns_name
 from broker.wire.node import Membership
 from workers.renewal import probe
 from workers.renewal.hook import HookProcessWaiter
-from workers.renewal.services import issuance, renewer
+from workers.renewal.services import renewer
 from workers.renewal.services.context import FindPrimary, NodeContext
 from workers.renewal.services.reports import report_corrupt_config
+from workers.renewal.services.supplier import IssueCertificate
 from workers.shared.certificates.crl_lookup import get_crl_file_inode_and_mtime
 from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.certificates.store import CertificateStore
@@ -76,7 +77,7 @@ class ServiceCertManager:
 
     def maintain(
         self,
-        issue: issuance.IssueCertificate,
+        issue: IssueCertificate,
         fetch_renew_at: Callable[[], float],
         on_change: Callable[[], object] = lambda: None,
     ) -> int | None:

@@ -19,7 +19,7 @@ from broker.common.deploy.messages import (
     DeployResult,
     Reload,
 )
-from broker.common.deploy.service import ServiceDescription
+from broker.common.deploy.service import SOURCE_KEYS_DIR, ServiceDescription
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.services import container_watch, helper_client
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile
@@ -36,13 +36,18 @@ class Reloader:
     ) -> None:
         self._config = config
         self._waiter = waiter
-        self._password_backup = directory / KEYSTORE_PASSWORD
+        self._private = steps.PrivateFiles(
+            directory / KEYSTORE_PASSWORD, directory / SOURCE_KEYS_DIR
+        )
         self._loaded = LoadRecordFile(directory)
         self._next_look_ms = self._pid = 0
         self.container = container_watch.ContainerWatch(config, self._loaded, self._send)
 
     def copy(self, files: dict[str, bytes], *, keep_foreign_ca: bool = False) -> DeployResult:
         return self._send(DeployRequest(self._config.label, files, keep_foreign_ca=keep_foreign_ca))
+
+    def fetch_source(self, keep: tuple[str, ...]) -> DeployResult:
+        return self._send(DeployRequest(self._config.label, {}, fetch=True, keep=keep))
 
     def has_copies_of(self, files: dict[str, bytes]) -> bool:
         return not self._send(DeployRequest(self._config.label, files, verify=True)).step
@@ -132,7 +137,7 @@ class Reloader:
             return helper_client.send(config.helper, request, config.hook_timeout_ms, self._waiter)
         if (request.reload or request.observe) and (config.container or config.root_command):
             self._waiter.extend_heartbeat_deadline(helper_client.START_MS + config.hook_timeout_ms)
-        return steps.run(config.destination, request, self._password_backup)
+        return steps.run(config.destination, request, self._private)
 
 
 def _has_given_up(record: LoadRecord) -> bool:

@@ -6,7 +6,6 @@ here goes into the service's status file, which `certmesh cert` and the node's r
 
 import contextlib
 from collections.abc import Callable, Iterator
-from enum import Enum, auto
 from pathlib import Path
 
 from broker.common import errors
@@ -19,25 +18,22 @@ from broker.common.deploy.service import (
 )
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
-from broker.common.units import compute_due_time
 from broker.wire.deployments import (
     DeploymentReport,
     DeploymentState,
 )
-from broker.wire.enrollment import IssuedCertificateChain
 from workers.renewal import outcomes
 from workers.renewal.deployment import machine
 from workers.renewal.deployment.probe_policy import CHECK_INTERVAL_MS, get_next_check_ms
 from workers.renewal.deployment.records import DeploymentHealth, DeploymentRecord
-from workers.renewal.reusable_certificate import CertificateDeploymentRequirements
 from workers.renewal.services import helper_client, reports, setup
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks, list_units
-from workers.renewal.services.issuance import REFUSALS, Issuance, IssueCertificate
+from workers.renewal.services.issuance import REFUSALS
 from workers.renewal.services.site_tracker import SiteTracker
+from workers.renewal.services.supplier import IssueCertificate, Request
 from workers.renewal.services.task import RecurringTask
 from workers.shared.certificates.crl_lookup import CRL_FILE, is_serial_revoked
-from workers.shared.certificates.versions import LiveCertificate
 from workers.shared.push_renewal.report import format_error_with_hint
 
 RENEWAL_CHECK_MS = 600_000
@@ -50,27 +46,6 @@ APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
 OLD_CRL = "it lacks the current CRL, so it may admit revoked clients"
 NO_CRL = "it may admit revoked clients, because it gets no CRL until it has a new certificate"
-
-
-class _Request(Enum):
-    """The command that is waiting for the next attempt."""
-
-    NONE = auto()
-    ADD = auto()
-    RENEW = auto()
-
-
-class _State(Enum):
-    """What a service's certificate needs."""
-
-    CURRENT = auto()
-    """Nothing, until it is due."""
-    UNGRANTED = auto()
-    """The CA has to grant the names before there can be a first certificate."""
-    DUE = auto()
-    """It is missing, old, revoked or from another CA, or `cert renew` asks for a new one."""
-    UNDEPLOYED = auto()
-    """It is good, but its deployment has failed or `cert add` asks for another."""
 
 
 class ServiceRenewer:
@@ -99,10 +74,12 @@ class ServiceRenewer:
         self._status = read_status(directory, label)
         self.unsaved_report: DeploymentReport | None = None
         is_requested = self._status.request_id != request.request_id
-        kind = _Request.RENEW if request.renew else _Request.ADD
+        kind = Request.RENEW if request.renew else Request.ADD
         deploys = is_requested and (request.renew or not request.names_only)
-        self._pending = kind if deploys else _Request.NONE
-        self._issuance = Issuance(node, saved, self._deployer, self._status)
+        self._pending = kind if deploys else Request.NONE
+        self._supplier = setup.build_supplier(
+            node, saved, self._deployer, self._hooks, self._status
+        )
         self._revoked_serial = ""
         self._misses_revocations = False
         self._approval_polls = 0
@@ -114,7 +91,7 @@ class ServiceRenewer:
 
     @property
     def is_withdrawn(self) -> bool:
-        return self._issuance.is_withdrawn
+        return self._supplier.is_withdrawn
 
     @property
     def is_waiting(self) -> bool:
@@ -132,7 +109,7 @@ class ServiceRenewer:
     def plan_probes_ahead(self) -> Callable[[], object] | None:
         """Return the routine probes that `maintain` is about to run. It reports any error."""
         with contextlib.suppress(errors.MeshError, OSError, *PARSE_ERRORS):
-            if self._pending is _Request.NONE:
+            if self._pending is Request.NONE:
                 return self._deployer.plan_probes_ahead()
         return None
 
@@ -163,12 +140,14 @@ class ServiceRenewer:
         if not self._is_configured():
             return False  # removed while another service was being handled
         self.handled_ms = now_ms
-        if now_ms >= self._check.due_ms and self._pending is _Request.NONE:
+        if now_ms >= self._check.due_ms and self._pending is Request.NONE:
             self._check_deployment()
             if not self._is_configured():
                 return False  # removed meanwhile, so its missing key must not be replaced
         if now_ms >= self._renewal.due_ms:
             self._attempt_renewal(issue)
+        if (pause_ms := self._supplier.get_pause_ms_max()) is not None:
+            self._renewal.due_ms = min(self._renewal.due_ms, boottime_ms() + pause_ms)
         if now_ms >= self._trust.due_ms:
             self._deliver_trust_files()
         record = self._deployer.describe_state()
@@ -245,25 +224,26 @@ class ServiceRenewer:
         """Run `_renew`, record its error, and schedule the next attempt."""
         before = self._deployer.state_file.read()
         self._renew_at = 0
-        request, self._pending = self._pending, _Request.NONE
+        request, self._pending = self._pending, Request.NONE
         with self._renewal.record_errors(self._label, "issue"):
             self._renew(issue, request)
         live, state = self._deployer.store.load_live_certificate(), self._deployer.state_file.read()
         if state != before:
             self._copies_stamp = self._stamp_copies()
-        if self._issuance.awaits_approval():
+        if self._supplier.awaits_approval():
             self._approval_polls += 1
             is_fast = self._approval_polls < APPROVAL_FAST_POLLS
             self._renewal.succeed(APPROVAL_POLL_MS if is_fast else self._policy.backoff_min.ms)
             return
         self._approval_polls = 0
-        has_failed = self._renewal.error or self._issuance.wants_names
+        has_failed = self._renewal.error or self._supplier.wants_names
         if live is None or has_failed:
             self._renewal.back_off(self._policy, live.not_after - wall_clock_s() if live else 0)
         elif state.health.needs_retry:
             self._schedule_retry(state)
         else:
-            self._renew_at = max(self._get_due_time(live), wall_clock_s() + RENEWAL_PAUSE_S)
+            due_at = self._supplier.get_due_time(live, self._fraction)
+            self._renew_at = max(due_at, wall_clock_s() + RENEWAL_PAUSE_S)
             self._renewal.succeed(RENEWAL_CHECK_MS)
 
     def _schedule_retry(self, state: DeploymentRecord) -> None:
@@ -276,54 +256,18 @@ class ServiceRenewer:
         else:
             self._renewal.succeed(self._policy.backoff_max.ms)
 
-    def _renew(self, issue: IssueCertificate, request: _Request) -> None:
-        """Repair the stored files, ask for changed names, and then renew or deploy as needed."""
+    def _renew(self, issue: IssueCertificate, request: Request) -> None:
+        """Repair the stored files, finish what was interrupted, and renew or deploy as needed."""
         deployer = self._deployer
-        if request is _Request.ADD:
+        if request is Request.ADD:
             self._hooks.begin_cert_add()
             self._sites.begin_cert_add(self._command.reset_crl_test)
         deployer.repair_live_certificate(self._node.roots)
-        if request is _Request.NONE:
+        if request is Request.NONE:
             deployer.resume_interrupted_deployment()
-        if request is not _Request.NONE or self._note_revocation():
+        if request is not Request.NONE or self._note_revocation():
             deployer.reset_retries()
-
-        state, newest = self._assess(request)
-        may_change = self._issuance.wants_names or (request is _Request.ADD and newest is not None)
-        if may_change and (changed := self._issuance.request_changed_certificate(issue, newest)):
-            self._deploy(changed)
-        elif state is _State.UNDEPLOYED and newest is not None:
-            deployer.redeploy(newest)
-        elif state is _State.DUE:
-            ask = self._issuance.request_first if newest is None else self._issuance.request
-            try:
-                issued = ask(issue)
-            except errors.MeshError as error:
-                if isinstance(error, errors.ApprovalDeniedError):  # of a client's default name
-                    self._issuance.withdraw_if_new()
-                # The rest of a new configuration applies even if the CA is unreachable.
-                if request is _Request.ADD and newest is not None:
-                    deployer.redeploy(newest)
-                raise
-            if issued is not None:
-                self._deploy(issued)
-
-    def _assess(self, request: _Request) -> tuple[_State, LiveCertificate | None]:
-        """Return the state, and the newest usable certificate."""
-        max_age_s = outcomes.PENDING_REUSE_S if request is _Request.RENEW else 0
-        criteria = CertificateDeploymentRequirements(
-            self._node.roots, (), self._fraction, self._crl_file, max_age_s, any_name=True
-        )
-        if undeployed := self._deployer.find_undeployed_certificate(criteria, wall_clock_s()):
-            may_retry = machine.may_retry(self._deployer.state_file.read().progress, wall_clock_s())
-            is_idle = request is _Request.NONE and not may_retry
-            return _State.CURRENT if is_idle else _State.UNDEPLOYED, undeployed
-        live = self._deployer.store.load_live_certificate()
-        if live is None and self._issuance.wants_names:
-            return _State.UNGRANTED, None
-        if request is _Request.RENEW or self._issuance.is_renewal_due(live, self._fraction):
-            return _State.DUE, live
-        return _State.UNDEPLOYED if request is _Request.ADD else _State.CURRENT, live
+        self._supplier.supply(issue, request, self._fraction)
 
     def _note_revocation(self) -> bool:
         """Return True, once, if we have given up on replacing a certificate that is now revoked."""
@@ -335,14 +279,6 @@ class ServiceRenewer:
             return False
         self._revoked_serial = serial
         return True
-
-    def _deploy(self, issued: IssuedCertificateChain) -> None:
-        roots = self._node.roots
-        self._deployer.install_and_deploy(issued.leaf, issued.issuing, *roots, cross=issued.cross)
-        self._deployer.store.prune_old_versions()
-
-    def _get_due_time(self, live: LiveCertificate) -> int:
-        return compute_due_time(live.not_before, live.not_after, self._fraction)
 
     def _deliver_trust_files(self) -> None:
         """Give the service a changed CRL or CA certificate."""
@@ -390,16 +326,17 @@ class ServiceRenewer:
                 changed_at=self._command.changed_at,
             ),
             self._command.request_id,
-            self._issuance.wants_names,
-            self._issuance.awaits_approval(),
+            self._supplier.wants_names,
+            self._supplier.awaits_approval(),
             is_probing,
             self._copies_stamp,
             self._renewal.hint
-            or (self._issuance.names_error.hint if self._issuance.names_error else ""),
-            isinstance(self._issuance.names_error, REFUSALS),
-            self._issuance.refusal,
-            self._issuance.is_withdrawn,
+            or (self._supplier.names_error.hint if self._supplier.names_error else ""),
+            isinstance(self._supplier.names_error, REFUSALS),
+            self._supplier.refusal,
+            self._supplier.is_withdrawn,
             machine.has_given_up(self._state),
+            self._supplier.source_fault_at,
         )
         before, report = self._status, status.report
         if (status == before and self.unsaved_report is None) or not self._is_configured():
@@ -423,8 +360,10 @@ class ServiceRenewer:
         else:
             yield from self._iter_deployment_faults(record)
         # A working service that waits for more names has not failed at any step.
-        awaits_more = record is not None and self._issuance.awaits_approval()
+        awaits_more = record is not None and self._supplier.awaits_approval()
         yield from self._iter_issuance_faults(record, awaits_more=awaits_more)
+        if fault := self._supplier.find_fault():
+            yield fault
         if self._check.error:
             yield reports.Fault("failed", self._check.step, self._check.error)
         if record is not None:
@@ -469,16 +408,16 @@ class ServiceRenewer:
     ) -> Iterator[reports.Fault]:
         names_error = "" if awaits_more else self._describe_names_error()
         if error := self._renewal.error or names_error:
-            issuance = self._issuance
-            is_refused = issuance.is_withdrawn or isinstance(issuance.names_error, REFUSALS)
+            supplier = self._supplier
+            is_refused = supplier.is_withdrawn or isinstance(supplier.names_error, REFUSALS)
             state: DeploymentState = "failed" if is_refused or record else "waiting"
             hint = "" if self._renewal.error else self._get_approval_hint()
             yield reports.Fault(state, "issue", error, approval_hint=hint)
 
     def _get_approval_hint(self) -> str:
-        error = self._issuance.names_error
-        return error.hint if error and self._issuance.awaits_approval() else ""
+        error = self._supplier.names_error
+        return error.hint if error and self._supplier.awaits_approval() else ""
 
     def _describe_names_error(self) -> str:
-        error = self._issuance.names_error
+        error = self._supplier.names_error
         return format_error_with_hint(error) if error else ""

@@ -4,8 +4,11 @@ import contextlib
 from pathlib import Path
 
 import msgspec
+from cryptography import x509
 from msgspec.structs import replace
 
+from broker.common.certfiles import chain_check
+from broker.common.deploy.messages import Source
 from broker.common.deploy.service import (
     STATUS_FILE,
     ServiceDescription,
@@ -15,17 +18,21 @@ from broker.common.deploy.service import (
 from broker.common.runtime.files import ensure_private_directory, replace_file_without_fsync
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
+from broker.common.text import TEXT_LENGTH_MAX, replace_unprintable
 from broker.wire.deployments import (
+    SOURCE_NAMES_MAX,
     STORED_MAX,
     SUCCESSOR_LENGTH_MAX,
     DeploymentReport,
     DeploymentState,
     DeploymentStep,
+    SourceReport,
     StoredCertificate,
 )
 from workers.renewal import outcomes
 from workers.renewal.deployment.records import DeploymentHealth
 from workers.shared.certificates.store import CertificateStore
+from workers.shared.certificates.versions import READ_ERRORS
 
 _RESTORED = {
     "unknown": "",
@@ -64,6 +71,7 @@ def build(
         probes=config.probes,
         setup=config.setup,
         changed_at=changed_at,
+        source=_describe_source(config.source, store) if config.source else None,
     )
     if record is not None:
         report = replace(
@@ -102,6 +110,16 @@ def describe_failure(
     if record.in_use and is_paused:
         text += f"; retries are paused, so fix that and run certmesh cert renew {config.label}"
     return text
+
+
+def _describe_source(source: Source, store: CertificateStore) -> SourceReport:
+    issuer, names = "", source.names
+    with contextlib.suppress(*READ_ERRORS):
+        if live := store.load_live_certificate():
+            leaf = x509.load_pem_x509_certificate(live.cert.read_bytes())
+            issuer, names = chain_check.format_issuer(leaf), live.sans
+    shown = tuple(replace_unprintable(name[:TEXT_LENGTH_MAX]) for name in names[:SOURCE_NAMES_MAX])
+    return SourceReport(source.certificate, source.key, issuer, shown)
 
 
 def _add_stored_certificates(

@@ -1,21 +1,40 @@
-"""Turns a service's configuration into its deployer and the rules of its deployments."""
+"""Turns a service's configuration into its supplier, its deployer and the deployer's rules."""
 
 import socket
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
-from broker.common.deploy.service import ServiceDescription
+from broker.common.deploy.service import SavedService, ServiceDescription, ServiceStatus
+from broker.common.host import system_roots
 from broker.common.host.addresses import is_local_address
 from broker.common.settings.probe_target import parse_tls_probe_target
 from workers.renewal import probe
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.client_paths import ClientPaths
 from workers.renewal.deployment.records import DeploymentRules
+from workers.renewal.outcomes import ServedCertificate
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
+from workers.renewal.services.issuance import Issuance
+from workers.renewal.services.pickup import Pickup
+from workers.renewal.services.supplier import Supplier
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
+from workers.shared.certificates.keyless_store import KeylessStore
 from workers.shared.certificates.store import CertificateStore
+
+
+def build_supplier(
+    node: NodeContext,
+    saved: SavedService,
+    deployer: CertificateDeployer,
+    hooks: ServiceHooks,
+    status: ServiceStatus,
+) -> Supplier:
+    if source := saved.config.source:
+        return Pickup(source, deployer, hooks, status, node.settings.health.grace.s)
+    return Issuance(node, saved, deployer, status)
 
 
 def build_deployer(
@@ -26,14 +45,14 @@ def build_deployer(
     hooks: ServiceHooks,
 ) -> CertificateDeployer:
     policy = replace(node.settings.renewal, probe=config.probes)
-    store = CertificateStore(
-        directory, label, policy.keep_versions, key_type=config.key, is_service=True
-    )
+    store = _open_store(directory, label, config, policy.keep_versions)
+    revoked = RevokedSerials(node.paths.trust / CRL_FILE)
     prober = probe.TLSPortProber(
         node.waiter,
         wait_ms=min(config.probe_wait_ms, probe.WAIT_MS),
+        probe_function=partial(_probe_public, revoked) if config.source else None,
         roots=node.roots,
-        revoked_serials=RevokedSerials(node.paths.trust / CRL_FILE),
+        revoked_serials=revoked,
     )
     is_managed = bool(config.unit or config.container)
     rules = DeploymentRules(
@@ -49,6 +68,21 @@ def build_deployer(
     )
     paths = tuple(ClientPaths(prober, target, store.directory, config) for target in config.probes)
     return CertificateDeployer(store, hooks, prober, policy, "", rules, paths)
+
+
+def _open_store(
+    directory: Path, label: str, config: ServiceDescription, keep: int
+) -> CertificateStore:
+    if config.source:
+        return KeylessStore(directory, label)
+    return CertificateStore(directory, label, keep, key_type=config.key, is_service=True)
+
+
+def _probe_public(revoked: RevokedSerials, target: str, name: str) -> ServedCertificate:
+    """Probe as a client with this host's roots. The mesh's may be one, so its CRL applies too."""
+    return probe.fetch_served_certificate(
+        target, name, system_roots.load(), revoked, is_public=True
+    )
 
 
 def _is_on_this_host(target: str) -> bool:

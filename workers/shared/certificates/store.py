@@ -386,13 +386,11 @@ class CertificateStore:
         except FileNotFoundError:
             raise NotFoundError(f"{self.host} has no pending key for this certificate") from None
         leaf_validation.check_leaf_matches_private_key(leaf, key)
+        return self._write_version(build_certificate_pem_files(key, leaf, chain, roots))
+
+    def _write_version(self, files: dict[str, bytes]) -> str:
         staged = self._make_staging_dir(".version")
-        create_and_fsync_files(
-            staged,
-            self._iter_files_and_report_install_steps(
-                build_certificate_pem_files(key, leaf, chain, roots)
-            ),
-        )
+        create_and_fsync_files(staged, self._iter_files_and_report_install_steps(files))
         version = self._get_next_version_name()
         self._step("version named")
         staged.rename(self.directory / version)

@@ -1,6 +1,6 @@
 """Reads the stored versions of a host's certificate, one directory per version.
 
-A version is usable only if its private key matches its certificate.
+A version is usable only if its private key matches its certificate, unless root keeps the key.
 """
 
 import functools
@@ -56,6 +56,10 @@ class LiveCertificate(msgspec.Struct, frozen=True):
         """Path of the issuing and root certificates. It has both roots during a CA rollover."""
         return self.directory / "chain.pem"
 
+    @property
+    def fullchain(self) -> Path:
+        return self.directory / "fullchain.pem"
+
     def trusted_root_fingerprints(self) -> tuple[str, ...]:
         """Return the fingerprints of the roots in the chain file, or () if it is unreadable."""
         return _read_chain(self.directory)[1]
@@ -89,8 +93,8 @@ class CertificateVersionCache:
     Versions are immutable. A file that changes anyway was damaged, and is parsed again.
     """
 
-    def __init__(self, host: str) -> None:
-        self._host = host
+    def __init__(self, host: str, *, has_keys: bool = True) -> None:
+        self._host, self._has_keys = host, has_keys
         self._entries: dict[str, tuple[object, LiveCertificate]] = {}
 
     def read(self, directory: Path) -> LiveCertificate | None:
@@ -99,12 +103,12 @@ class CertificateVersionCache:
         try:
             signature = (
                 _get_inode_size_and_ctime(f"{directory}/cert.pem"),
-                _get_inode_size_and_ctime(f"{directory}/key.pem"),
+                self._has_keys and _get_inode_size_and_ctime(f"{directory}/key.pem"),
             )
             cached = self._entries.get(name)
             if cached is not None and cached[0] == signature:
                 return cached[1]
-            certificate = _load_version(self._host, directory)
+            certificate = _load_version(self._host, directory, has_key=self._has_keys)
         except READ_ERRORS:
             self.evict_version(name)
             return None
@@ -132,9 +136,9 @@ def _parse_chain(pem: bytes) -> tuple[bytes, tuple[str, ...]]:
     return issuing, tuple(map(compute_sha256_fingerprint, roots))
 
 
-def _load_version(host: str, directory: Path) -> LiveCertificate | None:
+def _load_version(host: str, directory: Path, *, has_key: bool) -> LiveCertificate | None:
     leaf = x509.load_pem_x509_certificate((directory / "cert.pem").read_bytes())
-    if leaf_validation.get_spki_der_from_private_key(
+    if has_key and leaf_validation.get_spki_der_from_private_key(
         (directory / "key.pem").read_bytes()
     ) != leaf_validation.get_spki_der(leaf):
         return None

@@ -24,6 +24,7 @@ from broker.cli.terminal.json_output import to_json_value
 from broker.common.clock import wall_clock_s
 from broker.common.display import theft_text, vocabulary
 from broker.common.display.formatting import format_rfc3339
+from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration, format_due_in
 from broker.common.errors import MeshError, StorageError
 from broker.common.runtime.exit_codes import Exit
@@ -181,6 +182,8 @@ def revoke(
         raise StorageError(error.detail, hint=hint + "certmesh device revoke DEVICE") from None
     if len(target) < SERIAL_DIGITS_MIN and not der:
         _reject_bare_service(ctx, target)  # `db` is also a serial number
+    if not der and not ctx.print_request:
+        _reject_public_serial(ctx, serial)
     api = ctx.create_api_client()
     request = inventory.RevokeCertificate(serial, reason, compromised=compromised, certificate=der)
     result = ctx.unless_done(lambda: api.call(replace(request, dry_run=True)))
@@ -226,6 +229,15 @@ def _reject_bare_service(ctx: CLIContext, target: str) -> None:
         if hosts:
             choices = " or ".join(f"{target}@{host}" for host in hosts)
             raise click.UsageError(f"to revoke the service {target}, name its host: {choices}")
+
+
+def _reject_public_serial(ctx: CLIContext, serial: str) -> None:
+    """The CA would list any serial. It checks the issuer only of a certificate's file."""
+    for one in service_grants.list_public(ctx.create_api_client()):
+        if one.serial == serial:
+            error = build_revocation_error(f"{one.name} on {one.host}")
+            error.hint += "; if the mesh did issue it, give its file instead of its serial"
+            raise error
 
 
 def _report_enforcement(

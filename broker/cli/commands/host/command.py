@@ -21,6 +21,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.display import theft_text, wildcards
 from broker.common.display.formatting import format_count, format_rfc3339, short_id
 from broker.common.display.reporters import describe_known_secrets
+from broker.common.display.services import describe_revocation
 from broker.common.duration import Duration, format_time_left
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
@@ -254,7 +255,12 @@ def _report_alert_secrets(ctx: CLIContext, answer: RevocationAnswer) -> None:
 
 def _note_services(ctx: CLIContext, host: str) -> None:
     """Name the services that end with a host, because no list shows them afterward."""
-    if ctx.json or ctx.print_request:
+    if ctx.print_request:
+        return
+    for one in service_grants.list_public(ctx.create_api_client(), host):
+        subject = f"{one.name} ({abbreviate_list(one.names)})"
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, describe_revocation(subject), one.name)
+    if ctx.json:
         return
     with suppress(MeshError):  # the revocation must not depend on this
         guests = service_grants.list_guests(ctx.create_api_client())

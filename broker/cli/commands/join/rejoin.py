@@ -44,6 +44,8 @@ def discard_identity(ctx: CLIContext, host: str, *, is_same_mesh: bool) -> None:
         service.submit(replace(config, use=None), CommandRequest())
         for name, content in records[service.label].items():
             write_atomic(service.path / name, content)
+        if config.source:  # it needs no grant
+            continue
         report = DeploymentReport(service.label, "unknown", verdict="waiting", detail=UNGRANTED)
         write_atomic(service.path / STATUS_FILE, msgspec.json.encode(ServiceStatus(report)))
         remove = ctx.format_command(f"cert remove {service.label}")

@@ -58,8 +58,10 @@ def leave(ctx: CLIContext, *, force: bool) -> int:
             )
         guard.require_disabled(ctx)
         question = f"Leave {membership.mesh_name} as {membership.host} and delete its private key?"
-        if services := list_configs(ctx.paths.certificates / SERVICES_DIR):
-            labels = ", ".join(service.label for service in services)
+        services = list_configs(ctx.paths.certificates / SERVICES_DIR)
+        if labels := ", ".join(one.label for one in services if one.source):
+            question = f"This ends the deployment of these services: {labels}. {question}"
+        if labels := ", ".join(one.label for one in services if not one.source):
             question = f"This revokes the certificates of these services: {labels}. {question}"
         if ctx.settings.listen.check:
             text = "once this host has left, a proxy that asks its check refuses every request"

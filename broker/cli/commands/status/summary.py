@@ -119,7 +119,7 @@ def _format_service(entry: Deployment, view: StatusView, ctx: CLIContext) -> tup
         f"{entry.host} (offline)" if entry.offline else entry.host,
         entry.state,
         "-" if entry.not_after is None else format_time_left(entry.not_after, view.now),
-        ", ".join(shown) + more or "-",
+        services.format_names([", ".join(shown) + more], entry.issuer),
     )
 
 

@@ -113,6 +113,7 @@ def check(
         if site:
             _require_no_harm(ctx, proxy, target)
         service = proxy_service.choose(ctx, proxy, target, is_public=is_public)
+        is_public = is_public and not service.is_public  # else it delivers that certificate too
         place = proxy_container.locate(service, target.port if site else 0)
         _require_reachable(ctx, place, _choose_address(ctx, listen))
     changed = is_starting = False

@@ -27,6 +27,7 @@ class ProxyService(NamedTuple):
     exists: bool = False
     container: str = ""
     engine: str = ""
+    is_public: bool = False
 
 
 def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool) -> ProxyService:
@@ -38,7 +39,7 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
     except (MeshError, OSError):
         return ProxyService(usual, get_certificate_directory(usual))
     for config in configs:
-        if is_public:
+        if is_public and not config.source:
             fits = config.label == usual
         else:
             has_name = protected_sites.covers(_read_server_names(directory, config), site.host)
@@ -53,6 +54,7 @@ def choose(ctx: CLIContext, proxy: str, site: TLSProbeTarget, *, is_public: bool
                 exists=True,
                 container=config.container,
                 engine=config.engine,
+                is_public=config.source is not None,
             )
     label = _find_unused_label(usual, configs)
     return ProxyService(label, get_certificate_directory(label))

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from broker.common.text import truncate
 from broker.wire.base import Body
-from broker.wire.deployments import REPORTS_BYTES_MAX, DeploymentReport, HostReport
+from broker.wire.deployments import REPORTS_BYTES_MAX, DeploymentReport, HostReport, SourceReport
+from broker.wire.fact_levels import CURRENT_LEVEL
 
 TEXT_LENGTH_LIMITS = (1024, 256, 64, 16)
 DIGEST_BYTES = 8
@@ -26,6 +27,7 @@ class MemberDeployments(Body, frozen=True):
     `down_since` has, by label, when this node learned that a service is down. `new_since` has when
     it learned of the first certificate of a service that has not been served yet. `servers` are
     the services that clients connect to. `host` is None in a row that an older release saved.
+    `level` is the fact level of the release that saved the row, or 0 up to 0.5.0.
     """
 
     digest: str
@@ -35,6 +37,7 @@ class MemberDeployments(Body, frozen=True):
     new_since: dict[str, int] = msgspec.field(default_factory=dict)
     servers: tuple[str, ...] = ()
     host: HostReport | None = None
+    level: int = 0
 
 
 class InvalidDeployments(Body, frozen=True):
@@ -66,10 +69,18 @@ def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentRep
                 approval_hint="",
                 successor=report.successor if len(report.successor) <= limit else "",
                 stored=report.stored[: limit // 32],
+                source=report.source and _shorten_source(report.source, limit),
             )
             for report in reports
         )
     return reports
+
+
+def _shorten_source(source: SourceReport, limit: int) -> SourceReport:
+    names = tuple(truncate(name, limit) for name in source.names[: limit // 64])
+    return SourceReport(
+        truncate(source.certificate, limit), issuer=truncate(source.issuer, limit), names=names
+    )
 
 
 def compute_digest(reports: tuple[DeploymentReport, ...], host: HostReport) -> str:
@@ -103,8 +114,9 @@ class DeploymentTable:
         return self._rows.items()
 
     def get_digest(self, member_id: str) -> str:
+        """Return "" for a row of an older release, which has dropped the fields that it lacks."""
         row = self._rows.get(member_id)
-        return row.digest if row and row.host else ""
+        return row.digest if row and row.level >= CURRENT_LEVEL else ""
 
     def get_host(self, member_id: str) -> HostReport:
         row = self._rows.get(member_id)
@@ -115,12 +127,12 @@ class DeploymentTable:
         return next((r for r in row.reports if r.label == label), None) if row else None
 
     def list_deployed_serials(self) -> dict[tuple[str, str], str]:
-        """Return the serial of each service that has a certificate, by member ID and label."""
+        """Return the serial of each certificate from the CA, by member ID and label."""
         return {
             (member_id, report.label): report.serial
             for member_id, row in self._rows.items()
             for report in row.reports
-            if report.serial
+            if report.serial and not report.source
         }
 
     def store(self, member_id: str, row: MemberDeployments) -> None:

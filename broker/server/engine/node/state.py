@@ -88,6 +88,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
         original_address: If this node is a clone, the address of the original machine.
         answered_ms: When each key holder last answered, or was first contacted.
         unanswered: How many heartbeats each key holder was sent since it last answered.
+        levels: The fact level in each key holder's last answer.
     """
 
     primary: NodeEndpoint | None = None
@@ -113,6 +114,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     notify_delegation: AlertDelegationToPrimary | None = None
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
     unanswered: dict[str, int] = msgspec.field(default_factory=dict)
+    levels: dict[str, int] = msgspec.field(default_factory=dict)
 
     @property
     def newest_bundle(self) -> TrustBundleContents | None:

@@ -73,8 +73,8 @@ def _iter_services(
 ) -> Iterator[DeployedExpiry]:
     for member_id, row in reports.items():
         for report in row.reports:
-            if report.not_after is not None and report.not_after < before:
-                yield DeployedExpiry(report.not_after, member_id, report.label)
+            if report.needs_ca_at is not None and report.needs_ca_at < before:
+                yield DeployedExpiry(report.needs_ca_at, member_id, report.label)
     selection = CertificateFilter(kinds=(HolderKind.SERVICE,), state="active", expired_at=before)
     for issued in ledger.list_certificates(selection, UNREPORTED_MAX):
         guest = ledger.get_guest(issued.holder_id)

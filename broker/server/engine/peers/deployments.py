@@ -27,6 +27,7 @@ from broker.wire.deployments import (
     judge_report,
 )
 from broker.wire.events import DeploymentsChanged
+from broker.wire.fact_levels import CURRENT_LEVEL
 from broker.wire.inventory import HolderKind
 
 LOCAL_PREFIX = "deployments."
@@ -75,11 +76,12 @@ def record_own_reports(
         if before is None:
             return  # an empty list would say that there are no services
         reports = before.reports
-    if before is not None and (before.reports, before.host) == (reports, host):
+    held = node.deployments.get_digest(own_id)
+    if before is not None and held and (before.reports, before.host) == (reports, host):
         return
     reports = deployments.shorten_to_fit(reports)
     digest = deployments.compute_digest(reports, host)
-    if before is None or before.digest != digest or before.host is None:
+    if held != digest:
         _store(node, own_id, digest, reports, host)
         if before is not None or reports:
             batch.publish(DeploymentsChanged())
@@ -191,7 +193,9 @@ def _store(
     reports: tuple[DeploymentReport, ...],
     host: HostReport,
 ) -> None:
-    grants = {r.label: node.ledger.find_service(member_id, r.label) for r in reports}
+    grants = {
+        r.label: None if r.source else node.ledger.find_service(member_id, r.label) for r in reports
+    }
     servers = tuple(r.label for r in reports if _is_server(grants[r.label], r))
     watch_from = min(
         (_compute_watch_time(node.ledger, grants[r.label], r) for r in reports),
@@ -208,12 +212,16 @@ def _store(
         # No certificate is in use while the port still presents that of another site.
         if (r.serial or r.step == "probe") and r.state != "served" and r.label not in established
     }
-    row = deployments.MemberDeployments(digest, reports, watch_from, down, new, servers, host)
+    row = deployments.MemberDeployments(
+        digest, reports, watch_from, down, new, servers, host, CURRENT_LEVEL
+    )
     node.deployments.store(member_id, row)
 
 
 def _is_server(guest: GuestRow | None, report: DeploymentReport) -> bool:
-    return bool(report.serial) and (guest.use == "server" if guest else bool(report.probes))
+    return bool(report.serial) and (
+        guest.use == "server" if guest else bool(report.probes or report.source)
+    )
 
 
 def _compute_watch_time(ledger: Ledger, guest: GuestRow | None, report: DeploymentReport) -> int:

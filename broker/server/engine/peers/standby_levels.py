@@ -74,6 +74,20 @@ def get_member_level(node: NodeState, member: MemberRow) -> int:
     )
 
 
+def list_older_key_holders(node: NodeState) -> tuple[str, ...]:
+    """Return the key holders that this node, in any role, knows to run 0.5.0 or earlier."""
+    if node.role in {"primary", "standby"}:
+        holders = (*node.ledger.list_ca_key_holders(), *node.ledger.list_nominated_standbys())
+        levels = {member.host: get_member_level(node, member) for member in holders}
+    else:
+        primary = load_primary_level(node)
+        known = ({primary.host: primary.level} if primary else {}) | node.mesh_view.levels
+        levels = {
+            host: known[host] for host in node.get_other_key_holder_endpoints().keys() & known
+        }
+    return tuple(sorted(h for h, level in levels.items() if level <= fact_levels.OWNERS_LEVEL))
+
+
 def member_supports_journal_format(node: NodeState, member: MemberRow) -> bool:
     """Return whether a member's release can read every record written so far."""
     level = get_member_level(node, member)

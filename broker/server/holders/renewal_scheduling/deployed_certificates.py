@@ -58,8 +58,9 @@ def list_certificates_in_use_by(
 
 
 def find_report(node: NodeState, guest: GuestRow) -> DeploymentReport | None:
-    """Return what the host of a service last reported about it."""
-    return node.deployments.find_report(guest.host_id, guest.service) if guest.is_active else None
+    """Return what the host of a service last reported about it, if it still uses the grant."""
+    report = node.deployments.find_report(guest.host_id, guest.service) if guest.is_active else None
+    return None if report is None or report.source else report
 
 
 def was_removed_from_host(node: NodeState, guest: GuestRow) -> bool:

@@ -164,7 +164,7 @@ def build_member_summary(
     """Build the summary of a single member, which lasts no longer than what it deploys."""
     entry = MemberSummaryBuilder(roster, now).build_member_list_entry(row, certificate)
     held = roster.node.deployments.get(row.member_id)
-    ends = [(r.not_after, r.label) for r in (held.reports if held else ()) if r.not_after]
+    ends = [(r.needs_ca_at, r.label) for r in (held.reports if held else ()) if r.needs_ca_at]
     ssh = get_member_ssh_status_report(roster.node, row.member_id)
     if ssh and ssh.serial and (issued := roster.ledger.find_certificate(ssh.serial)):
         ends.append((issued.not_after, "SSH"))

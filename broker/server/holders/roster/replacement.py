@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from broker.common.deploy import add_command
+from broker.common.deploy.messages import Source
 from broker.common.deploy.service import ServiceDescription
 from broker.common.duration import format_duration_exact
 from broker.common.errors import NameNotAllowedError
@@ -152,9 +153,14 @@ def _iter_rejoin_steps(host: LostHost) -> Iterator[ReplacementStep]:
 def _iter_setup_steps(host: LostHost) -> Iterator[ReplacementStep]:
     """The check needs the sites that it tests. SSH is last, because it may ask a question."""
     services = list(iter_services(host))
+    deployments = {steps.service: steps.deploy for steps in services}
+    row = host.deployments.get(host.member.member_id)
+    for report in row.reports if row else ():
+        if report.source:
+            deployments[report.label] = _build_deployment(report.label, report)
     yield from (steps.grant for steps in services)
-    yield from _iter_early_copies(host, [steps.service for steps in services])
-    yield from (steps.deploy for steps in services)
+    yield from _iter_early_copies(host, list(deployments))
+    yield from deployments.values()
     yield from _iter_check_steps(host.duties)
     if host.duties.host:
         note = "a server used the host certificate; install its hook, and add that and its probe"
@@ -198,6 +204,7 @@ def _is_removed_standby(ledger: Ledger, member: MemberRow) -> bool:
 
 
 def iter_services(host: LostHost) -> Iterator[ServiceSteps]:
+    """Yield the steps of the services that get their certificates from the CA."""
     ledger, mesh, member = host.ledger, host.mesh, host.member
     row = host.deployments.get(member.member_id)
     reports = {report.label: report for report in row.reports} if row else {}
@@ -206,7 +213,9 @@ def iter_services(host: LostHost) -> Iterator[ServiceSteps]:
     else:
         guests = ledger.list_guests_revoked_with_member(member.member_id)
     for guest in guests:
-        deploy = _build_deployment(guest.service, reports.get(guest.service))
+        if (report := reports.get(guest.service)) and report.source:
+            continue  # the grant is left over
+        deploy = _build_deployment(guest.service, report)
         yield ServiceSteps(guest.service, _build_grant(ledger, mesh, member, guest), deploy)
 
 
@@ -264,7 +273,8 @@ def _build_grant(
 
 def _build_deployment(service: str, report: DeploymentReport | None) -> ReplacementStep:
     if report is None or (setup := report.setup) is None:
-        note = "its options were not reported; add --for, or --to and --reload"
+        source = "--from and " if report and report.source else ""
+        note = f"its options were not reported; add {source}--for, or --to and --reload"
         return _on_host("cert", "add", service, note=note)
     entered = msgspec.structs.replace(
         _describe_files(report, setup).with_units(setup.units, restart=setup.restart),
@@ -275,7 +285,7 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
         probe_interval_ms=setup.probe_interval_ms,
         require_crl_test=setup.require_crl_test,
     )
-    notes = []
+    notes = ["first set up the program that renews these files"] if report.source else []
     if any(map(_has_machine_address, report.probes)):
         notes.append("replace the address in --probe if it has changed")
     if setup.has_command:
@@ -293,6 +303,7 @@ def _describe_files(report: DeploymentReport, setup: ServiceSetup) -> ServiceDes
         group_readable=setup.group_readable,
         pkcs12=setup.pkcs12,
         dns_common_name=setup.dns_common_name,
+        source=report.source and Source(report.source.certificate, report.source.key),
     )
 
 

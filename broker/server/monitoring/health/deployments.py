@@ -188,6 +188,7 @@ def list_services(
     reports = {report.label: report for report in row.reports} if row else {}
     granted = node.ledger.list_services_of_member(member_id) if reports else ()
     names = {guest.service: guest.names for guest in granted}
+    names |= {label: report.source.names for label, report in reports.items() if report.source}
     new = row.new_since if row else {}
     can_edit = bool(reports) and _has_cert_edit(node, member_id)
     entries = (
@@ -234,6 +235,8 @@ def _apply_objections(
             if is_excused
             else entry
         )
+    if entry.source:
+        return entry
     is_own = node.membership is not None and member_id == node.membership.member_id
     if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
         command = f"certmesh cert {'renew' if is_granted else 'remove'} {label}"
@@ -390,13 +393,16 @@ def _describe_service(
         summary=summary,
         command=action.command if problem else "",
         advice=action.advice[:TEXT_LENGTH_MAX] if problem and action.command else "",
+        source=report.source.certificate if report.source else "",
+        issuer=report.source.issuer if report.source else "",
     )
 
 
 def _quotes_error(report: deployments.DeploymentReport) -> bool:
     """What a probe saw, or what a service waits for, is the problem itself and not its cause."""
     has_failed = deployments.judge_report(report) == "failed"
-    return has_failed and report.step != "probe" and not report.fails_crl_test
+    is_plain = report.step == "probe" or report.fails_crl_test or report.has_source_fault
+    return has_failed and not is_plain
 
 
 def _suggest_service_remedy(
@@ -414,8 +420,8 @@ def _suggest_service_remedy(
     )
     if report.successor:
         return Action(f"{edit} --container {shlex.quote(report.successor)}", host)
-    if state == "expired":
-        return Action(renewal, host)
+    if state == "expired" or report.has_source_fault:
+        return Action(renewal, host, _advise_on_source(report))
     if is_new and report.step == "probe":
         return Action(edit, host, "configure and reload the server; to see what it lacks")
     if report.fails_crl_test:
@@ -431,6 +437,12 @@ def _suggest_service_remedy(
         advice = "start it, or look in its log if it is running; if its port has changed"
         return Action(f"{edit} --probe PORT", host, advice)
     return Action("certmesh cert list", host)
+
+
+def _advise_on_source(report: deployments.DeploymentReport) -> str:
+    if report.source is None or report.step not in {"", "issue"}:
+        return ""
+    return f"have its own program renew {report.source.certificate}; to deploy that at once"
 
 
 def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
@@ -456,6 +468,8 @@ def _describe_service_problem(
     }.get(deployments.judge_report(report), "")
     if report.fails_crl_test:
         failure = "fails the CRL test"
+    if report.has_source_fault:
+        failure = "gets no new certificate"
     if failure and report.detail and with_detail:
         failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:

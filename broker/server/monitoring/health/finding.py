@@ -10,6 +10,8 @@ from broker.wire.problems import HealthProblem, Problem
 
 DEVICE_PREFIX, SERVICE_PREFIX = "guest:", "service:"
 """Devices and services use the events of hosts, and differ from them by the alert's subject."""
+SOURCE_STEP = 1
+"""Marks a service's alert whose cause is in the files that another program renews."""
 
 Outcome = Literal["open", "fixed", "obsolete"]
 """What has become of an alert. It is obsolete if its subject is gone or has another alert now."""

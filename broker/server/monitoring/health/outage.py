@@ -83,7 +83,7 @@ def get_own_survival_time(health: HealthState, own: MemberListEntry | None) -> U
         return None
     row = health.node.deployments.get(own.member_id)
     ssh = health.node.own_certificate.ssh
-    expiries = [report.not_after for report in (row.reports if row else ())]
+    expiries = [report.needs_ca_at for report in (row.reports if row else ())]
     expiries.append(ssh.not_after if ssh else None)
     return min((own.survives_until, *filter(None, expiries)))
 

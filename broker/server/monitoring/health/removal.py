@@ -34,7 +34,7 @@ def is_revoked(node: NodeState) -> bool:
 
 def correct_hint(entry: Deployment) -> Deployment:
     """Do not advise a renewal, which the CA would refuse."""
-    if not entry.problem or entry.kind == "host" or entry.state == "waiting":
+    if not entry.problem or entry.kind == "host" or entry.state == "waiting" or entry.source:
         return entry
     return replace(entry, hint=HINT, command="")
 

@@ -305,6 +305,9 @@ RULES: Mapping[str, ProblemRule] = {
     Code.SERVICE_REVOKED: ProblemRule(
         "error", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
     ),
+    Code.SERVICE_SOURCE: ProblemRule(
+        "warning", "mesh", "renewal.failed", "certmesh cert list", on_subject=True
+    ),
     Code.SERVICE_STALE: ProblemRule(
         "warning", "mesh", "served.mismatch", "certmesh cert list", on_subject=True
     ),

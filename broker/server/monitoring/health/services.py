@@ -17,6 +17,7 @@ from broker.server.monitoring.health import hosts, service_grace
 from broker.server.monitoring.health.deployments import get_ssh_problem, list_services
 from broker.server.monitoring.health.finding import (
     SERVICE_PREFIX,
+    SOURCE_STEP,
     Finding,
     Notice,
     Outcome,
@@ -52,13 +53,19 @@ def iter_problems(
         member = node.membership if host == node.host else node.ledger.member_by_host(host)
         member_id = member.member_id if member else ""
         if entry.kind == "service":
-            code = _CODES.get(entry.state, Code.SERVICE_FAILED)
+            code = _choose_code(entry)
             notices = _alert(node, member_id, entry, now)
         else:
             code = Code.SSH_HOST_SETUP
             notices = (Notice("ssh.failing", member_id, host, entry.detail, delay_ms=SSH_DELAY_MS),)
         awaits = host if _needs_renewal(node, member_id, entry, now) else ""
         yield attach(describe_deployment(code, entry), notices, awaits=awaits)
+
+
+def _choose_code(entry: Deployment) -> Code:
+    if entry.source and (entry.state, entry.step) == ("failed", "issue"):
+        return Code.SERVICE_SOURCE
+    return _CODES.get(entry.state, Code.SERVICE_FAILED)
 
 
 def _needs_renewal(node: NodeState, member_id: str, entry: Deployment, now: UnixSeconds) -> bool:
@@ -87,6 +94,8 @@ def _alert(
     if is_down and entry.state == "waiting":
         detail = entry.detail if report.successor else f"it is stopped or does not answer: {detail}"
     about = format_service_subject(member_id, entry.name)
+    if report.has_source_fault:
+        return tuple(Notice(e, about, entry.host, entry.detail, SOURCE_STEP) for e in events)
     return tuple(Notice(event, about, entry.host, detail) for event in events)
 
 

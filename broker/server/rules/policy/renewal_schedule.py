@@ -15,7 +15,13 @@ import msgspec
 from msgspec.structs import replace
 
 from broker.common import duration
-from broker.common.units import BACKDATE_S, Millis, UnixSeconds, compute_backoff_ms
+from broker.common.units import (
+    BACKDATE_S,
+    Millis,
+    UnixSeconds,
+    compute_backoff_ms,
+    compute_overdue_notice_s,
+)
 from broker.wire.policy import Policy
 
 GUEST_LIFETIME_S = 365 * 86_400
@@ -61,10 +67,14 @@ def compute_renewal_due_time(
 def compute_guest_overdue_time(not_before: int, not_after: int, *, by_hand: bool) -> UnixSeconds:
     """Return the time at which a guest's certificate becomes overdue for replacement.
 
-    Most ACME clients renew at two thirds of the lifetime; manual replacement needs more notice.
+    Manual replacement needs more notice than an ACME client.
     """
     lifetime_s = not_after - not_before
-    notice_s = min(GUEST_MANUAL_NOTICE_S, lifetime_s // 3) if by_hand else lifetime_s * 7 // 30
+    notice_s = (
+        min(GUEST_MANUAL_NOTICE_S, lifetime_s // 3)
+        if by_hand
+        else compute_overdue_notice_s(lifetime_s)
+    )
     return UnixSeconds(not_after - notice_s)
 
 

@@ -14,6 +14,7 @@ from broker.cli.commands.cert.services import (
 from broker.cli.commands.cert.services import changes as service_changes
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.commands.cert.services import names as service_names
+from broker.cli.commands.cert.services import source as service_source
 from broker.cli.context import CLIContext
 from broker.cli.options import DURATION, CommandWithGlobalOptions, pass_session, share_option
 from broker.cli.probe_option import probe_option
@@ -43,6 +44,21 @@ from broker.wire.guests import (
     help="DNS name or IP address that clients use. Repeatable.",
 )
 @click.option(
+    "--from",
+    "source",
+    default="",
+    metavar="PATH",
+    help="Deploy the certificate that certbot or another program keeps in this directory or "
+    "file, instead of one from the mesh's CA.",
+)
+@click.option(
+    "--from-key",
+    "source_key",
+    default="",
+    metavar="FILE",
+    help="Key of that certificate (default: the usual file beside it).",
+)
+@click.option(
     "--for",
     "preset",
     type=click.Choice(tuple(presets.load())),
@@ -64,7 +80,7 @@ from broker.wire.guests import (
     "place",
     default="",
     metavar="DIR",
-    help="Put fullchain.pem, key.pem and the CA's files here. With --for, --container, or "
+    help="Put fullchain.pem, key.pem and the CA's files here. With --for, --from, --container, or "
     "--user and a unit, the default is usually /etc/ssl/certmesh/SERVICE.",
 )
 @click.option(
@@ -169,6 +185,8 @@ def add(
     in other commands. COMMAND, after --, is another way to make it load the files.
     """
     entered = description.set_options(ServiceDescription.start(label), options)
+    if entered.source:
+        service_source.require_no_ca_options(service_changes.list_given_options())
     config, container = description.fill_in_defaults(ctx, entered, preset)
     if entered.user and config.unit:
         config = description.fill_in_place(config)
@@ -179,6 +197,9 @@ def add(
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
     service_names.clear_withdrawn(ctx, service, config.place)
     previous, leaf = service.read_config(), service.read_leaf()
+    service_source.require_same_origin(ctx, config, previous)
+    if config.source and previous is None:
+        service_source.require_upgraded_key_holders(ctx)
     if container and previous:
         config = service_container.keep_addresses(config, previous, container)
         if not entered.user:

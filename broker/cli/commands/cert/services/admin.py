@@ -18,6 +18,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy.sites import Site
 from broker.common.display import vocabulary, wildcards
 from broker.common.display.formatting import format_rfc3339
+from broker.common.display.services import build_revocation_error, describe_revocation, format_names
 from broker.common.duration import Duration, format_due_in, format_duration_floor
 from broker.common.errors import ConflictError, NotFoundError
 from broker.common.runtime.exit_codes import Exit
@@ -45,11 +46,13 @@ def _fetch_rows(api: APIClient) -> list[dict[str, Any]]:
                 "service": name,
                 "host": host,
                 "state": entry.state,
-                "names": list(granted.names) if granted else [],
+                "names": list(granted.names if granted and not entry.source else entry.names),
                 "not_after": None if not_after is None else format_rfc3339(not_after),
                 "ends_in": format_due_in(not_after, wall_clock_s()),
                 "files": entry.place,
                 "trouble": entry.warning,
+                "source": entry.source,
+                "issuer": entry.issuer,
             }
         )
     return rows
@@ -76,7 +79,7 @@ def print_all(ctx: CLIContext) -> int:
                 (
                     *(row["service"], row["host"], row["ends_in"]),
                     vocabulary.format_deployment(row["state"]),
-                    ", ".join(row["names"]) or "-",
+                    format_names(row["names"], row["issuer"]),
                 )
                 for row in rows
             ],
@@ -131,6 +134,8 @@ def show(ctx: CLIContext, target: str) -> int:
                 ("host", row["host"]),
                 ("state", vocabulary.format_deployment(row["state"])),
                 ("names", ", ".join(row["names"]) or "-"),
+                *([("issuer", row["issuer"] or "-")] if row["source"] else ()),
+                *([("source", row["source"])] if row["source"] else ()),
                 ("valid until", row["not_after"] or "-"),
                 ("files", row["files"] or "-"),
                 *([("command", row["add_command"])] if "add_command" in row else ()),
@@ -234,6 +239,17 @@ def _change_names(ctx: CLIContext, request: wire.ChangeGuestNames) -> None:
             raise
 
 
+def _check_source(ctx: CLIContext, name: str, host: str) -> None:
+    """Refuse a service whose certificate is another CA's, unless it also has an earlier grant."""
+    if not any(
+        one.name == name for one in service_grants.list_public(ctx.create_api_client(), host)
+    ):
+        return
+    if service_grants.find(ctx.create_api_client(), name, host) is None:
+        raise build_revocation_error(f"{name} on {host}")
+    ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, describe_revocation(f"{name} on {host}"), name)
+
+
 def revoke(
     ctx: CLIContext,
     target: str,
@@ -245,6 +261,7 @@ def revoke(
 ) -> int:
     """End the grant of `SERVICE@HOST`, and revoke its certificates. The host may be offline."""
     api, (name, _, host) = ctx.create_api_client(), target.partition("@")
+    _check_source(ctx, name, host)
     view = service_grants.call_with_label(api, target, lambda label: api.call(wire.GetGuest(label)))
     subject = f"the service {name} on {host} ({', '.join(view.guest.names)})"
     payload = {"service": name, "host": host}

@@ -29,6 +29,7 @@ from broker.common.deploy.service import (
 )
 from broker.common.display import vocabulary
 from broker.common.display.formatting import format_rfc3339, short_serial
+from broker.common.display.services import format_names
 from broker.common.duration import format_due_in
 from broker.common.errors import (
     ConflictError,
@@ -42,7 +43,7 @@ from broker.common.runtime import locks
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic_keep_group_read
 from broker.wire.console_api import CertificateView
-from broker.wire.deployments import judge_report
+from broker.wire.deployments import DeploymentReport, judge_report
 from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
 
@@ -257,7 +258,7 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
     if wait and not dry_run:
         status = service.wait(ctx, config, request)
         after = status.report if status else before
-        if after.serial == before.serial or after.state not in {"served", "installed", "stale"}:
+        if not _has_renewed(config, before, status):
             error = build_incomplete_error(ctx, f"{label} was not renewed", status)
             raise RenewalFailedError(error.detail, hint=error.hint)
     if ctx.json:
@@ -267,7 +268,11 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
             "cert-renew", payload | {"renewed": after.serial != before.serial}
         )
     elif dry_run:
-        ctx.screen.line(f"would renew {label} ({short_serial(before.serial)})")
+        action = f"look in {config.source.certificate} to renew" if config.source else "renew"
+        ctx.screen.line(f"would {action} {label} ({short_serial(before.serial)})")
+    elif wait and config.source and after.serial == before.serial:
+        path, state = config.source.certificate, judge_report(after)
+        ctx.screen.line(f"{path} has no new certificate; {label} is {state}")
     elif wait:
         serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
         ctx.screen.line(f"{label} renewed: {serials}, {judge_report(after)}")
@@ -277,6 +282,17 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, after.detail, label)
         return Exit.ATTENTION
     return Exit.OK
+
+
+def _has_renewed(
+    config: ServiceDescription, before: DeploymentReport, status: ServiceStatus | None
+) -> bool:
+    """A source that has nothing new is no failure, so that a timer may run `cert renew`."""
+    if status is None or status.report.state not in {"served", "installed", "stale"}:
+        return False
+    if status.report.serial != before.serial:
+        return True
+    return bool(config.source) and not status.source_fault_at and status.report.state != "stale"
 
 
 def print_service_certificates(ctx: CLIContext) -> int:
@@ -297,7 +313,7 @@ def print_service_certificates(ctx: CLIContext) -> int:
                     r["service"],
                     r["ends_in"],
                     vocabulary.format_deployment(r["state"]),
-                    ", ".join(r["names"]) or "-",
+                    format_names(r["names"], r["issuer"]),
                     r["files"],
                 )
                 for r in added
@@ -357,6 +373,8 @@ def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]
         "served": report.state,
         "state": "expired" if not_after and not_after <= wall_clock_s() else judge_report(report),
         "refusal": status.refusal,
+        "source": report.source.certificate if report.source else "",
+        "issuer": report.source.issuer if report.source else "",
     }
 
 

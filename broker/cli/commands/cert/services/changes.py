@@ -70,6 +70,7 @@ def require_known_sites(
 ) -> None:
     """Raise a usage error if an option of the CRL test names a site that it cannot apply to."""
     names = (*change.names, *(leaf.names if leaf else ()))
+    names += config.source.names if config.source else ()
     if len(config.require_crl_test) > REQUIRED_SITES_MAX:
         raise click.UsageError(
             f"--require-crl-test takes at most {REQUIRED_SITES_MAX} sites; name a whole port"
@@ -131,6 +132,8 @@ def confirm_omissions(
     given = list_given_options() | {"--name", "--require-crl-test"}  # these two persist
     if given & {"--reload", "--restart"}:  # each replaces the other, and a container
         given |= {"--reload", "--restart", "--container"}
+    if "--from" in given:
+        given.add("--from-key")
     if "--probe" in given and not config.probes:
         given |= {"--probe-wait", "--probe-interval"}
     lost = [
@@ -189,6 +192,8 @@ def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[st
     interval_ms, entered = config.probe_interval_ms, config.entered
     return {
         "--name": ", ".join(names),
+        "--from": config.source.certificate if config.source else "",
+        "--from-key": config.source.key if config.source else "",
         "--to": config.place,
         "--user": config.user,
         "--group-readable": flag[config.group_readable],

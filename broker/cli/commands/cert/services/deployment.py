@@ -13,6 +13,7 @@ from broker.cli.commands.cert.services import (
     output,
     presets,
     protected_sites,
+    source,
 )
 from broker.cli.commands.cert.services import changes as service_changes
 from broker.cli.commands.cert.services import container as service_container
@@ -194,6 +195,7 @@ def _plan(
     previous: ServiceDescription | None,
     names: tuple[str, ...],
 ) -> tuple[ServiceDescription, list[UndoableStep]]:
+    source.require_separate_place(config)
     config, steps = destination.plan(ctx, config, previous)
     if config.place:
         host_dir = ctx.paths.certificates / service.host
@@ -280,7 +282,7 @@ def _require_deployed(
             f"{output.format_repeated_option('--name', missing)}; then repeat this "
             "command",
         )
-    if status.report.step == "issue":
+    if status.report.step == "issue" and not config.source:
         raise certs.build_incomplete_error(
             ctx, f"the certificate of {label} was not renewed", status
         )

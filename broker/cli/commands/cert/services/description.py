@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from broker.cli.commands.cert.services import (
     certs,
     presets,
+    source,
 )
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.commands.cert.services.changes import ServiceChange
@@ -20,6 +21,7 @@ from broker.cli.probe_option import NO_PROBE
 from broker.cli.service import hook_problems, polkit
 from broker.cli.user_files import expand_user_path
 from broker.common.deploy.containers import Container
+from broker.common.deploy.messages import Source
 from broker.common.deploy.service import (
     HOOK_TIMEOUT_MS,
     PROBE_WAIT_MS,
@@ -45,8 +47,19 @@ def set_options(entered: ServiceDescription, options: Mapping[str, Any]) -> Serv
             fields[f"{name}_ms"] = _check_wait(f"--{name.replace('_', '-')}", fields.pop(name))
     if "probe_interval" in fields:
         fields["probe_interval_ms"] = _check_interval(fields.pop("probe_interval"))
+    fields["source"] = _choose_source(
+        entered.source, fields.pop("source", ""), fields.pop("source_key", "")
+    )
     units = _check_units(reload, restart)
     return replace(entered.with_units(units, restart=any(restart)), **fields)
+
+
+def _choose_source(saved: Source | None, path: str, key: str) -> Source | None:
+    if key and not (path or saved):
+        raise click.UsageError("--from-key requires --from PATH")
+    if path:
+        return Source(path, key)
+    return Source(saved.certificate, key) if saved and key else saved
 
 
 def _check_wait(option: str, wait: Duration | None) -> int:
@@ -79,9 +92,9 @@ def _check_units(reload: tuple[str, ...], restart: tuple[str, ...]) -> tuple[str
 def fill_in_defaults(
     ctx: CLIContext, entered: ServiceDescription, preset: str | None
 ) -> tuple[ServiceDescription, Container | None]:
-    """Add what follows from --for, --container and --run-as. Also return the container, if any."""
+    """Add what follows from --from, --for, --container and --run-as, and return any container."""
     has_no_probe = entered.probes == NO_PROBE
-    config = replace(entered, probes=()) if has_no_probe else entered
+    config = source.fill_in(replace(entered, probes=()) if has_no_probe else entered)
     container = None
     if config.container:
         config, container = service_container.fill_in(ctx, config, preset)
@@ -110,7 +123,7 @@ def _choose_who_runs_command(ctx: CLIContext, config: ServiceDescription) -> Ser
 
 def fill_in_root_defaults(config: ServiceDescription) -> ServiceDescription:
     if not (config.root_command or config.container):
-        return config
+        return fill_in_place(config) if config.source else config
     # Root must not read from a directory in which the node could put symlinks.
     return replace(fill_in_place(config), user=config.user or "root")
 

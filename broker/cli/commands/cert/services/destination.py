@@ -12,6 +12,7 @@ import click
 from msgspec.structs import replace
 
 from broker.cli.context import CLIContext
+from broker.cli.node.certificates import summarize_file
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.node.system_tools import run_system_command
 from broker.cli.service import root_helper
@@ -19,9 +20,15 @@ from broker.cli.service.polkit import get_hook_user_name
 from broker.cli.service.undoable_steps import UndoableStep, apply_steps_or_roll_back
 from broker.cli.service.unit import build_systemd_unit, is_systemd_running
 from broker.common.deploy import files, programs
-from broker.common.deploy.messages import Destination
+from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription, list_configs
-from broker.common.errors import ConflictError, ForbiddenError, NotFoundError, StorageError
+from broker.common.errors import (
+    ConflictError,
+    FileRejectedError,
+    ForbiddenError,
+    NotFoundError,
+    StorageError,
+)
 from broker.common.host.service_files import (
     SERVICES_DIR,
     UNCHANGED_ID,
@@ -45,10 +52,17 @@ def plan(
         helper = root_helper.find(ctx.home) if is_root else None
         recorded = helper.read_description(config.label) if helper else None
         config = _prepare_root_command(config, node_user, is_root=is_root)
-        needs_root = config.destination.has_reload or (config.place and is_confined)
+        needs_root = (
+            config.destination.has_reload or (config.place and is_confined) or config.source
+        )
         if is_root and is_systemd_running() and needs_root:
             config = replace(config, truststore=_may_write_truststore(config, recorded))
             return _plan_with_helper(ctx, config, recorded, node_user or "root")
+    if config.source and is_root and is_confined:
+        raise ConflictError(
+            "without systemd, root cannot read the files of --from for a node that is not root",
+            hint="repeat the command as the node's user, with files that this user may read",
+        )
     _check_node_can_deploy_alone(config, node_user, is_root=is_root)
     earlier = previous.destination if previous and not previous.helper else None
     config = replace(config, truststore=_may_write_truststore(config, recorded or earlier))
@@ -81,10 +95,21 @@ def _plan_with_helper(
     helper = root_helper.RootHelper(build_systemd_unit(ctx.home, system=True))
     created = _find_directory_to_create(config.place, recorded)
     config = replace(config, created=created, helper=helper.socket)
+    if config.source and not config.user.partition(":")[0]:  # the node must not get that key
+        config = replace(config, user=f"root{config.user}")
     destination = replace(config.destination, user=config.user or node_user)
     steps = helper.build_install_steps(node_user, {config.label: destination})
     steps = [*_build_owner_steps(destination, recorded), *steps]
     return config, [*_build_directory_steps(destination, as_root=True), *steps]
+
+
+def can_node_read_key(config: ServiceDescription, node_user: str) -> bool:
+    """Return whether the copies' owner or group is also the node's, as a container's ID may be."""
+    if not (config.helper and node_user):
+        return False
+    (uid, gid), node = resolve_user_and_group(config.user), pwd.getpwnam(node_user)
+    is_in_group = config.group_readable and gid in os.getgrouplist(node_user, node.pw_gid)
+    return uid == node.pw_uid or is_in_group
 
 
 def _check_owner_exists(owner: str) -> None:
@@ -340,15 +365,25 @@ def require_no_unrelated_files_overwritten(
                 f"the service {others[0]} already uses the directory {place}", hint=hint
             )
         found = [n for n in files.list_names(config.destination) if os.path.lexists(place / n)]
-        if (
-            found
-            and not users
-            and not _directory_has_service_certificate(place, {config.label, *names}, host_pem)
-        ):
+        if not found or users:
+            return
+        is_own = _directory_has_service_certificate(place, {config.label, *names}, host_pem)
+        if not (is_own or _directory_has_copies(place, config.source)):
             raise ConflictError(
                 f"{place} already contains {', '.join(found)}, which would be replaced",
                 hint=f"{hint}, or move those files away first",
             )
+
+
+def _directory_has_copies(place: Path, source: Source | None) -> bool:
+    """Return whether certmesh has put a certificate with the source's names in the directory."""
+    if source is None or not all(os.path.lexists(place / n) for n in ("ca.pem", "combined.pem")):
+        return False
+    try:
+        pem = read_file_in_untrusted_directory(place, "fullchain.pem")
+        return not set(summarize_file(pem, "fullchain.pem").names).isdisjoint(source.names)
+    except (OSError, FileRejectedError):
+        return False
 
 
 def _directory_has_service_certificate(

@@ -20,6 +20,7 @@ from broker.cli.commands.cert.services import (
     description,
     presets,
     saved_options,
+    source,
 )
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.context import CLIContext
@@ -28,7 +29,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.probe_option import NO_PROBE
 from broker.cli.service import hook_problems
 from broker.common.deploy.containers import Container
-from broker.common.deploy.messages import Destination
+from broker.common.deploy.messages import Destination, Source
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import read_sites
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
@@ -95,6 +96,10 @@ def edit(
     given = _select_given(options, unset)
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
     previous, leaf = _read_config(ctx, service), service.read_leaf()
+    if previous.source:
+        source.require_no_ca_options(changes.list_given_options())
+    elif given.get("source"):
+        source.require_same_origin(ctx, replace(previous, source=Source(given["source"])), previous)
     # The engine knows the address at which a container publishes a port.
     needs_setup = bool(given.keys() - _NODE_FIELDS or (previous.container and given.get("probes")))
     if needs_setup:
@@ -206,7 +211,7 @@ def _merge(saved: ServiceDescription, given: dict[str, Any]) -> ServiceDescripti
         entered = replace(entered, command=given.get("command", ()))  # it would run elsewhere
     if not entered.command or entered.container:
         entered = replace(entered, run_as="")
-    if not entered.place:
+    if not (entered.place or entered.source):
         entered = replace(entered, user="", group_readable=False, pkcs12=False)
     if not entered.probes:
         entered = replace(entered, probe_wait_ms=0, probe_interval_ms=0)

@@ -9,6 +9,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.certificates import LeafSummary, read_last_deployment_result
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.service import unit_warnings
+from broker.cli.service.polkit import get_hook_user_name
 from broker.common.deploy.files import KEYSTORE, KEYSTORE_PASSWORD, TRUSTSTORE
 from broker.common.deploy.service import ServiceDescription, ServiceStatus
 from broker.common.runtime.exit_codes import Exit
@@ -37,12 +38,12 @@ def print_result(
     is_new: bool,
 ) -> None:
     label, names, report = config.label, ", ".join(leaf.names), status.report
-    ctx.screen.line(
-        f"issued a certificate for {label}: {names}"
-        if is_new
-        else f"{label} keeps its certificate: {names}"
-    )
-    ctx.screen.line(f"the files are in {report.place}; this host renews them automatically")
+    news, upkeep = f"issued a certificate for {label}", "renews them automatically"
+    if source := report.source:
+        news = f"{label} has a certificate from {source.issuer}"
+        upkeep = f"replaces them when {source.certificate} is renewed"
+    ctx.screen.line(f"{news}: {names}" if is_new else f"{label} keeps its certificate: {names}")
+    ctx.screen.line(f"the files are in {report.place}; this host {upkeep}")
     if config.pkcs12:
         ctx.screen.line(f"{KEYSTORE} has the alias {label}; its password is in {KEYSTORE_PASSWORD}")
     if config.truststore:
@@ -141,6 +142,14 @@ def warn_about_copies(
         )
     if previous and previous.has_reload and not config.has_reload:
         ctx.screen.print_note(f"nothing reloads {config.label} after a renewal any more")
+    if config.source and destination.can_node_read_key(config, get_hook_user_name(ctx.settings)):
+        ctx.screen.warn(
+            ProblemCode.SERVICE_KEY_SHARED,
+            f"the node can read this key, because its user or group is also {config.user}; run "
+            "the service as another user, and then: "
+            f"{_format_edit(ctx, config.label, '--user USER')}",
+            config.label,
+        )
     if config.helper and config.group_readable and not config.user:
         ctx.screen.warn(
             ProblemCode.SERVICE_KEY_SHARED,
@@ -185,7 +194,7 @@ def print_next_steps(
         ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
     if (result := read_last_deployment_result(service.path)).is_unverified:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, result.detail, config.label)
-    if report.state == "served" and not config.key.startswith("rsa"):
+    if report.state == "served" and not (config.key.startswith("rsa") or config.source):
         _warn_about_rsa_only_ciphers(ctx, service, config)
     if preset and not presets.load()[preset].verified:
         ctx.screen.print_note(f"the {preset} preset is untested; it follows that program's manual")
@@ -195,7 +204,8 @@ def print_next_steps(
             ctx.screen.print_multiline(instructions.settings)
             _print_reload_test(ctx, config)
         return Exit.ATTENTION
-    needs_settings = (report.detail and not report.fails_crl_test) or result.is_unverified
+    is_served = report.fails_crl_test or report.has_source_fault or not report.detail
+    needs_settings = not is_served or result.is_unverified
     if preset and needs_settings and not ctx.json:
         _print_instructions(ctx, config, preset, report.detail, instructions)
     elif report.detail:
@@ -241,5 +251,8 @@ def _print_instructions(
 def _print_reload_test(ctx: CLIContext, config: ServiceDescription) -> None:
     """The user's own reload leads to `served`, but says nothing about the one at a renewal."""
     sys.stdout.flush()
+    if config.source:  # only its own program can renew it
+        ctx.screen.print_note(f"Finally, check the result: {ctx.format_command('cert list')}")
+        return
     command = ctx.format_command(f"cert renew {config.label}")
     ctx.screen.print_note(f"Finally, test that a renewal reaches the service: {command}")

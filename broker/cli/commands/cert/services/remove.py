@@ -12,6 +12,7 @@ from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
 from broker.common.deploy.service import ServiceDescription
+from broker.common.display.services import build_revocation_error
 from broker.common.duration import Duration
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
@@ -61,9 +62,13 @@ def remove(
         raise NotFoundError(
             f"{label!r} is not a valid service name", hint=ctx.format_command("cert list")
         )
+    config = None if service.read_status().is_withdrawn else service.read_config()
+    if revoke and config and config.source:
+        error = build_revocation_error(label)
+        error.hint += "; then repeat this command without --revoke"
+        raise error
     if wait is not None:
         _check_wait(ctx, service, revoke=revoke)
-    config = None if service.read_status().is_withdrawn else service.read_config()
     existed = service.config_file.exists()
     also = ""
     if config and not keep_files and destination.has_own_files(config.destination):
@@ -81,8 +86,14 @@ def remove(
         return _preview(ctx, service, also, revoke=revoke)
     if existed or revoke:
         action = "Revoke the certificates and delete" if revoke else "Delete"
-        ctx.confirm(f"{action} the key of {label} on this host{also}?")
+        ctx.confirm(f"{action} {_name_key(service)} on this host{also}?")
     return _carry_out(ctx, service, config, wait, revoke=revoke, keep_files=keep_files)
+
+
+def _name_key(service: ServiceFiles) -> str:
+    config = service.read_config()
+    owner = "certmesh's copy of " if config and config.source else ""
+    return f"{owner}the key of {service.label}"
 
 
 def _has_grant(ctx: CLIContext, service: ServiceFiles) -> bool:
@@ -116,7 +127,7 @@ def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool)
         steps.append(f"stop testing {', '.join(sites)}")
     exists = service.config_file.exists()
     if exists:
-        steps.append(f"delete the key of {label} on this host{also}")
+        steps.append(f"delete {_name_key(service)} on this host{also}")
     text = "; ".join(f"would {step}" for step in steps)
     return revoking.finish_dry_run(
         ctx,
@@ -184,12 +195,18 @@ def _print_removal(
     *,
     stays_valid: bool,
 ) -> None:
-    ctx.screen.line(f"removed {label}; its certificate will no longer be renewed")
+    source = config.source if config else None
+    upkeep = "deployed" if source else "renewed"
+    ctx.screen.line(f"removed {label}; its certificate will no longer be {upkeep}")
     if emptied:
         ctx.screen.line(f"deleted its files in {emptied}")
         ctx.screen.print_note("if the server's settings still name them, it will not restart")
     elif config is not None and config.place:
         ctx.screen.print_note(f"the copies in {config.place}, including the key, were kept")
-    if stays_valid:
+    if source:
+        ctx.screen.print_note(
+            f"{source.certificate} is unchanged and stays valid; only its own program can revoke it"
+        )
+    elif stays_valid:
         command = ctx.format_command(f"cert remove {label} --revoke")
         ctx.screen.print_note(f"its certificate stays valid; to end it: {command}")

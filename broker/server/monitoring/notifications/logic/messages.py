@@ -6,7 +6,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from broker.server.monitoring.health.finding import DEVICE_PREFIX, SERVICE_PREFIX
+from broker.server.monitoring.health.finding import DEVICE_PREFIX, SERVICE_PREFIX, SOURCE_STEP
 from broker.server.monitoring.notifications.logic import alerts
 from broker.wire.notifications import NoticeEvent, Severity
 
@@ -258,6 +258,16 @@ SERVICE_SUMMARIES: Mapping[NoticeEvent, tuple[str, str]] = MappingProxyType(
 """The summaries for one service, and for several sites of one server."""
 
 
+def _get_service_text(alert: alerts.Alert) -> AlertText:
+    text = TEXTS[alert.event]
+    hint = text.hint and "on {host}: certmesh cert list"
+    if alert.event == "renewal.failed" and alert.step == SOURCE_STEP:
+        impact = "The current certificate works until it expires. Another program renews it."
+        text, hint = replace(text, impact=impact), "on {host}: check that program and its log"
+    one, several = SERVICE_SUMMARIES[alert.event]
+    return replace(text, summary=several if "," in alert.about else one, hint=hint)
+
+
 def get_alert_text(alert: alerts.Alert) -> AlertText:
     """Return the format strings for a single alert."""
     if alert.event == "problem.resolved" and not alert.detail:  # an earlier primary raised it
@@ -265,10 +275,7 @@ def get_alert_text(alert: alerts.Alert) -> AlertText:
     if alert.event == "renewal.recovered" and alert.step == alerts.REMOVAL_STEP:
         return replace(TEXTS[alert.event], summary="service {service} was removed from {host}")
     if alert.about.startswith(SERVICE_PREFIX) and alert.event in SERVICE_SUMMARIES:
-        text = TEXTS[alert.event]
-        hint = text.hint and "on {host}: certmesh cert list"
-        one, several = SERVICE_SUMMARIES[alert.event]
-        return replace(text, summary=several if "," in alert.about else one, hint=hint)
+        return _get_service_text(alert)
     if alert.event == "renewal.recovered" and alert.step == alerts.SSH_RECOVERY_STEP:
         return replace(TEXTS[alert.event], summary="SSH on {host} has recovered")
     if alert.event == "served.mismatch" and alert.about.startswith(DEVICE_PREFIX):

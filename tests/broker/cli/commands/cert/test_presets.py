@@ -14,6 +14,7 @@ from broker.cli.commands.cert.services import output, presets
 from broker.cli.context import CLIContext
 from broker.common.deploy.service import ServiceDescription
 from broker.common.host import distro, listeners
+from broker.wire.deployments import DeploymentReport
 
 INCLUDES = {
     "nginx": "http { include sites/*; }",
@@ -392,7 +393,7 @@ def test_traefik_reload_reaches_a_linked_directory(tmp_path):
 def test_steps_are_the_lines_to_paste_and_then_a_renewal(instruct, tmp_path, capsys, verbose):
     steps = instruct("nginx", "listen 80; server_name wiki.lan;")
     ctx = CLIContext(home_option=str(tmp_path), verbose=verbose)
-    report = SimpleNamespace(state="installed", detail="no answer", fails_crl_test=False)
+    report = DeploymentReport("web", "installed", detail="no answer")
     service, config = SimpleNamespace(path=tmp_path), ServiceDescription("web")
     output.print_next_steps(ctx, service, config, report, "nginx", steps)
     out, err = capsys.readouterr()

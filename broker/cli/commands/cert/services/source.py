@@ -1,0 +1,155 @@
+"""`cert add --from`: find and check the files of a certificate that another program renews."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+from msgspec.structs import replace
+
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.cli.user_files import expand_user_path
+from broker.common.deploy.messages import Source
+from broker.common.deploy.service import ServiceDescription
+from broker.common.errors import ConflictError, FileRejectedError
+from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
+from broker.wire.node import StatusView
+
+CA_OPTIONS = frozenset(
+    {"--name", "--add-name", "--remove-name", "--share", "--use", "--key", "--dns-common-name"}
+)
+"""What only a certificate from the mesh's CA can follow."""
+_CHAIN_FILES = ("fullchain.pem", "fullchain.cer")
+"""The names that certbot and acme.sh use. Caddy and lego name the file after the site."""
+
+
+def require_no_ca_options(given: set[str]) -> None:
+    if options := sorted(given & CA_OPTIONS):
+        raise click.UsageError(
+            f"{options[0]} does not apply to a certificate from --from; its own program chooses "
+            "the names and the key"
+        )
+
+
+def require_same_origin(
+    ctx: CLIContext, config: ServiceDescription, previous: ServiceDescription | None
+) -> None:
+    """A forgotten --from must not replace a public certificate with a private one."""
+    if previous is None or bool(previous.source) == bool(config.source):
+        return
+    label = config.label
+    remove = ctx.format_command(f"cert remove {label} --keep-files")
+    if previous.source:
+        raise ConflictError(
+            f"{label} gets its certificate from another program, not from the mesh's CA",
+            hint=f"repeat its --from, or use {ctx.format_command(f'cert edit {label}')}; to "
+            f"change to the CA, first run: {remove}",
+        )
+    raise ConflictError(
+        f"{label} gets its certificate from the mesh's CA",
+        hint=f"run {remove}, which leaves the server as it is, and then cert add with --from",
+    )
+
+
+def require_upgraded_key_holders(ctx: CLIContext) -> None:
+    """An older key holder would report that the service has no grant."""
+    older = ctx.create_api_client().get("/v1/status?limit=1", StatusView).older_key_holders
+    if older is None:
+        raise ConflictError(
+            "the running node is of an earlier release, which lacks --from",
+            hint=f"restart it with {ctx.format_command('down')} and {ctx.format_command('up')}",
+        )
+    if older:
+        raise ConflictError(
+            "--from needs a newer certmesh on the primary and every standby",
+            hint=f"upgrade {abbreviate_list(older)}, wait a minute, and repeat this command",
+        )
+
+
+def fill_in(entered: ServiceDescription) -> ServiceDescription:
+    """Complete an entered source with its two files, and the names that they have now."""
+    if entered.source is None or entered.source.names:
+        return entered
+    from broker.common.deploy import source as reader  # noqa: PLC0415 (slow import)
+
+    path, key = _make_absolute(entered.source.certificate), entered.source.key
+    with run_as_root_if_started_as_root() as is_root:
+        certificate = _find_certificate(path) if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
+        _require_visible(certificate, is_root=is_root)
+        key_file = _make_absolute(key) if key else _find_key(certificate)
+        source = Source(str(certificate), str(key_file))
+        return replace(entered, source=replace(source, names=reader.read(source).names))
+
+
+def require_separate_place(config: ServiceDescription) -> None:
+    """The copies must not replace the other program's files."""
+    if config.source is None:
+        return
+    with run_as_root_if_started_as_root():
+        files = (config.source.certificate, config.source.key)
+        paths = (*files, *map(os.path.realpath, files))
+        if os.path.realpath(config.place) in {os.path.realpath(Path(p).parent) for p in paths}:
+            raise ConflictError(
+                f"{config.place} has the files of --from, which the copies must not replace",
+                hint="give another directory with --to",
+            )
+
+
+def _make_absolute(text: str) -> Path:
+    path = os.path.abspath(expand_user_path(text))  # noqa: PTH100 (a renewal changes the symlinks)
+    if not path.isprintable() or len(path) > TEXT_LENGTH_MAX // 4:
+        raise click.UsageError(
+            f"{path[:80]!r} is too long or has unprintable characters; give a symlink to it"
+        )
+    return Path(path)
+
+
+def _require_visible(path: Path, *, is_root: bool) -> None:
+    try:
+        path.stat()
+    except OSError as error:
+        needs_root = isinstance(error, PermissionError) and not is_root
+        raise FileRejectedError(
+            f"cannot read {path}: {error.strerror}",
+            hint="repeat the command with sudo"
+            if needs_root
+            else "get the certificate with your ACME client first, and give its file or directory",
+        ) from None
+
+
+def _find_certificate(directory: Path) -> Path:
+    for name in _CHAIN_FILES:
+        if os.path.lexists(directory / name):
+            return directory / name
+    found = sorted(f for f in directory.glob("*.crt") if not f.name.endswith(".issuer.crt"))
+    if len(found) == 1:
+        return _make_absolute(str(found[0]))
+    choices = found or sorted(f.parent for n in _CHAIN_FILES for f in directory.glob(f"*/{n}"))
+    raise FileRejectedError(
+        f"{directory} has {'several certificates' if choices else 'no fullchain.pem or .crt file'}",
+        hint=f"give --from one of: {abbreviate_list(list(map(str, choices)))}"
+        if choices
+        else "give the certificate's file with --from, and its key with --from-key",
+    )
+
+
+def _find_key(certificate: Path) -> Path:
+    from broker.common.deploy.source import has_key  # noqa: PLC0415 (slow import)
+
+    if key := next(filter(os.path.lexists, _iter_key_files(certificate)), None):
+        return key
+    if has_key(str(certificate)):
+        return certificate
+    raise FileRejectedError(
+        f"cannot find the key of {certificate}", hint="give its file with --from-key"
+    )
+
+
+def _iter_key_files(certificate: Path) -> Iterator[Path]:
+    """Yield where lego and Caddy, certbot, and acme.sh put the key."""
+    directory = certificate.parent
+    yield directory / f"{certificate.stem}.key"
+    if certificate.stem in {"fullchain", "cert"}:
+        yield from (directory / "privkey.pem", directory / "key.pem")
+        yield directory / f"{directory.name.removesuffix('_ecc')}.key"

@@ -1,0 +1,31 @@
+"""The roots that this host trusts, which decide whether another CA's certificate is valid."""
+
+import functools
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from broker.common.certfiles.pem import parse_pem_or_der_blocks
+from broker.common.certfiles.x509_fields import PARSE_ERRORS, load_third_party_certificate
+from broker.common.errors import FileRejectedError
+from broker.common.runtime import bundle
+
+
+def load() -> tuple[bytes, ...]:
+    """Return the DER roots in `SSL_CERT_FILE`, or else in the system's bundle. It may have none."""
+    chosen = Path(os.environ.get("SSL_CERT_FILE", ""))
+    with suppress(OSError, FileRejectedError):
+        if file := chosen if chosen.is_file() else bundle.find_system_roots():
+            return _parse(file, file.stat().st_ctime_ns)
+    return ()
+
+
+@functools.lru_cache(maxsize=1)
+def _parse(file: Path, _changed_ns: int) -> tuple[bytes, ...]:
+    """Leave out a root that cannot be parsed, because it would make every chain invalid."""
+    roots = []
+    for block in parse_pem_or_der_blocks(file.read_bytes(), str(file)):
+        with suppress(*PARSE_ERRORS):
+            load_third_party_certificate(block.der)
+            roots.append(block.der)
+    return tuple(roots)

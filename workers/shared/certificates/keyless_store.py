@@ -1,0 +1,38 @@
+"""Stores the versions of a certificate that another program renews, without their keys."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from typing_extensions import override
+
+from workers.shared.certificates import versions
+from workers.shared.certificates.store import VERSIONS_MIN, CertificateStore, InstallResult
+
+
+class KeylessStore(CertificateStore):
+    """Root keeps a key for each version, so there are no more than a rollback needs."""
+
+    def __init__(self, root: Path, label: str) -> None:
+        super().__init__(root, label, VERSIONS_MIN, is_service=True)
+        self._cache = versions.CertificateVersionCache(label, has_keys=False)
+
+    def install_chain(self, fullchain: bytes) -> InstallResult:
+        """Make a chain live that has already been checked against its key and the roots."""
+        leaf = x509.load_pem_x509_certificate(fullchain)
+        files = {"cert.pem": leaf.public_bytes(Encoding.PEM), "fullchain.pem": fullchain}
+        with self._lock_directory():
+            live = self.load_live_certificate()
+            version = self._write_version(files)
+            self._point_live_symlink_at_version(version, live)
+            return self._make_install_result(version, leaf, changed=True)
+
+    def list_versions(self) -> list[versions.LiveCertificate]:
+        """Return the usable versions, oldest first."""
+        usable = filter(None, map(self.version, self.list_version_names()))
+        return [version for version in usable if version.fullchain.is_file()]
+
+    @override
+    def repair_live_version(self, roots: Sequence[x509.Certificate]) -> None:
+        """Repair nothing. A damaged version differs from the source, which is then installed."""
