@@ -48,6 +48,7 @@ _CODE_TIMING: dict[str, str] = {
     Code.MEMBER_NOT_DEPLOYED: _NOT_DEPLOYED,
     Code.SERVICE_FAILED: "at once, or `renewal.failed` if the CA issued no certificate",
     Code.SERVICE_REVOKED: "30 s after the revocation",
+    Code.SERVICE_SOURCE: "50 s after it is reported",
     Code.SERVICE_WAITING: "once the port has not answered for 10 min",
     Code.STANDBY_NOT_READY: (
         f"{EVENT_TIMING['redundancy.lost']}, and `standby.unreachable` "
@@ -96,6 +97,7 @@ _GUIDES: dict[str, str] = {
     "revocation": "[Check that it worked](../guides/revoke.md#check-that-it-worked)",
     "service": "[A service is not served](../guides/troubleshooting.md#a-service-is-not-served)",
     Code.SERVICE_PASSES_FOR_NODE: "[Upgrade](../guides/upgrade.md)",
+    Code.SERVICE_SOURCE: "[Certificates that another program renews](sources.md#checks)",
     "ssh": "[SSH](../guides/ssh.md)",
     Code.SSH_CA_REVOKED: "[Replace the CA](../guides/ca.md#replace-the-ca)",
     "standby": _FAILOVER,

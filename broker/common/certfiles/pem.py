@@ -202,7 +202,7 @@ def _decode_bare_base64(text: str, content: bytes, name: str) -> bytes:
     for magic, description, hint in _UNSUPPORTED_FORMATS:
         if content.startswith(magic):
             raise FileRejectedError(f"{name} is {description}", hint=hint)
-    if content[0] == SEQUENCE and content[1] > LONG_FORM:
+    if content[0] == SEQUENCE and content[1:2] > bytes([LONG_FORM]):
         raise FileRejectedError(f"{name} is truncated", hint="copy the file again")
     try:
         der, rest = split_off_first_der_object(

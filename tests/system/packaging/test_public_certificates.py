@@ -72,15 +72,13 @@ def test_three_servers_get_their_certificates(site):
     engines.create(site, "docker", "dns", 8443, mount)
     for label, options in obtain(site).items():
         done = site.host.run(*MEMBER, "cert", "add", label, *options, "--timeout", "3m")
-        print(done.stdout, done.stderr)
-        assert done.returncode == (Exit.OK if label == "dns" else Exit.ATTENTION)
+        assert done.returncode == (Exit.OK if label == "dns" else Exit.ATTENTION), done.stderr
         if label != "dns":
             site.shell(done.stdout[done.stdout.index("\nsudo ") :])
         eventually(lambda label=label: site.get_deployment(label).get("state") == "served", WAIT_S)
         assert fetch_serial(site, label) == site.get_deployment(label)["serial"]
     wait_until_healthy(site)
     for view in (site.host.check_output(*PRIMARY, "status"), site.fetch_dashboard()):
-        print(view)
         assert view.count("from Pebble Intermediate CA") == len(PORTS)
 
 
@@ -123,7 +121,7 @@ def test_clients_keep_a_valid_certificate_through_each_fault(site):
     def expect_refusal(label, cause):
         serial = fetch_serial(site, label)
         assert site.host.run(*MEMBER, "cert", "renew", label).returncode == Exit.FAILED
-        print(wait_for_problem(site, cause))
+        wait_for_problem(site, cause)
         assert fetch_serial(site, label) == serial != ""
 
     site.shell(f"cp {DNS_FILES}.key /srv/earlier.key")
@@ -151,7 +149,6 @@ def test_stopped_renewer_causes_one_alert_before_the_expiry(site):
         return [alert for alert in site.read_alerts() if "service old" in alert["summary"]]
 
     (alert,) = eventually(list_alerts, BRIEF_S)
-    print(alert, site.host.run(*PRIMARY, "status").stdout)
     assert wall_clock_s() < site.get_deployment("old")["not_after"]
     assert alert["event"] == "renewal.failed"
     problem = wait_for_problem(site, "/srv/lego/certificates/old.example.org.crt")

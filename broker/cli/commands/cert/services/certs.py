@@ -267,21 +267,32 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
         ctx.screen.print_json_at_end(
             "cert-renew", payload | {"renewed": after.serial != before.serial}
         )
-    elif dry_run:
-        action = f"look in {config.source.certificate} to renew" if config.source else "renew"
-        ctx.screen.line(f"would {action} {label} ({short_serial(before.serial)})")
-    elif wait and config.source and after.serial == before.serial:
-        path, state = config.source.certificate, judge_report(after)
-        ctx.screen.line(f"{path} has no new certificate; {label} is {state}")
-    elif wait:
-        serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
-        ctx.screen.line(f"{label} renewed: {serials}, {judge_report(after)}")
     else:
-        ctx.screen.line(f"requested renewal of {label}")
+        ctx.screen.line(_describe_renewal(config, before, after, wait=wait, dry_run=dry_run))
     if after is not before and after.detail:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, after.detail, label)
         return Exit.ATTENTION
     return Exit.OK
+
+
+def _describe_renewal(
+    config: ServiceDescription,
+    before: DeploymentReport,
+    after: DeploymentReport,
+    *,
+    wait: bool,
+    dry_run: bool,
+) -> str:
+    label, source = config.label, config.source
+    if dry_run:
+        action = f"look in {source.certificate} to renew" if source else "renew"
+        return f"would {action} {label} ({short_serial(before.serial)})"
+    if not wait:
+        return f"requested renewal of {label}"
+    if source and after.serial == before.serial:
+        return f"{source.certificate} has no new certificate; {label} is {judge_report(after)}"
+    serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
+    return f"{label} renewed: {serials}, {judge_report(after)}"
 
 
 def _has_renewed(

@@ -52,10 +52,7 @@ def plan(
         helper = root_helper.find(ctx.home) if is_root else None
         recorded = helper.read_description(config.label) if helper else None
         config = _prepare_root_command(config, node_user, is_root=is_root)
-        needs_root = (
-            config.destination.has_reload or (config.place and is_confined) or config.source
-        )
-        if is_root and is_systemd_running() and needs_root:
+        if is_root and is_systemd_running() and _needs_root(config, is_confined=is_confined):
             config = replace(config, truststore=_may_write_truststore(config, recorded))
             return _plan_with_helper(ctx, config, recorded, node_user or "root")
     if config.source and is_root and is_confined:
@@ -75,6 +72,10 @@ def plan(
             UndoableStep("remove its description", partial(helper.remove_description, config.label))
         )
     return config, steps
+
+
+def _needs_root(config: ServiceDescription, *, is_confined: bool) -> bool:
+    return bool(config.destination.has_reload or config.source or (config.place and is_confined))
 
 
 def apply(ctx: CLIContext, steps: Sequence[UndoableStep]) -> None:

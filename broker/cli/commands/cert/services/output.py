@@ -165,6 +165,8 @@ def _warn_about_rsa_only_ciphers(
 ) -> None:
     from broker.common.host.tls_probe import lacks_ecdsa_ciphers  # noqa: PLC0415 (`cert list` needs no TLS)
 
+    if config.key.startswith("rsa") or config.source:  # --key would not help
+        return
     leaf = service.read_leaf()
     for url in config.probes:
         name = choose_server_name(url, leaf.names if leaf else ())
@@ -194,7 +196,7 @@ def print_next_steps(
         ctx.screen.warn(ProblemCode.SERVICE_FILES_UNREADABLE, access_problem, config.label)
     if (result := read_last_deployment_result(service.path)).is_unverified:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, result.detail, config.label)
-    if report.state == "served" and not (config.key.startswith("rsa") or config.source):
+    if report.state == "served":
         _warn_about_rsa_only_ciphers(ctx, service, config)
     if preset and not presets.load()[preset].verified:
         ctx.screen.print_note(f"the {preset} preset is untested; it follows that program's manual")

@@ -1,0 +1,195 @@
+"""`cert add --from`, and what the other commands say about such a service."""
+
+import shlex
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from broker.cli.api import service_grants
+from broker.cli.commands.cert.services import source
+from broker.cli.commands.cert.services.certs import ServiceFiles
+from broker.common.deploy.service import ServiceDescription
+from broker.common.errors import MalformedMessageError
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.deployments import DeploymentReport, SourceReport
+from broker.wire.fact_levels import OWNERS_LEVEL
+from broker.wire.json_files import decode_json
+from tests.support.pki.public_ca import NAME, PublicCA
+from tests.support.workers.service_cert_harness import ServiceCertHarness
+
+
+@pytest.fixture
+def ca(home, monkeypatch):
+    return PublicCA().trust(home, monkeypatch)
+
+
+@pytest.fixture
+def wiki(paths, settings, monkeypatch):
+    """The files of a service whose renewal worker runs whenever a command waits for it."""
+    worker = ServiceCertHarness(paths, settings)
+
+    def wait(service, *_):
+        worker.renew_due_and_get_error()
+        return service.read_status()
+
+    files = ServiceFiles("nas", worker.directory, "wiki")
+    monkeypatch.setattr(ServiceFiles, "open", lambda _, __, label="": replace(files, label=label))
+    monkeypatch.setattr(ServiceFiles, "wait", wait)
+    monkeypatch.setattr(service_grants, "try_grant", lambda *_, **__: False)
+    monkeypatch.setattr(source, "require_upgraded_key_holders", lambda _: None)
+    return files
+
+
+@pytest.fixture
+def add(wiki, certmesh, home):  # noqa: ARG001
+    return lambda *words: certmesh("cert", "add", "wiki", "--to", f"{home}/tls", *map(str, words))
+
+
+@pytest.fixture
+def live(ca, home):
+    return Path(ca.issue().save(home / "le").certificate).parent
+
+
+@pytest.mark.parametrize(
+    ("given", "certificate", "key", "other"),
+    [
+        (NAME, f"{NAME}/fullchain.pem", f"{NAME}/privkey.pem", f"{NAME}/cert.pem"),
+        (f"{NAME}_ecc", f"{NAME}_ecc/fullchain.cer", f"{NAME}_ecc/{NAME}.key", "ca.cer"),
+        ("caddy", f"caddy/{NAME}.crt", f"caddy/{NAME}.key", f"caddy/{NAME}.json"),
+        ("lego", f"lego/{NAME}.crt", f"lego/{NAME}.key", f"lego/{NAME}.issuer.crt"),
+        ("lego/a.crt", "lego/a.crt", "lego/a.key", "lego/b.crt"),
+        ("both.pem", "both.pem", "both.pem", "key.pem"),
+    ],
+    ids=["certbot", "acme.sh", "Caddy", "lego", "lego with two sites", "one file"],
+)
+def test_files_of_each_program_are_found(add, ca, home, given, certificate, key, other):
+    issued = ca.issue()
+    for name, content in (
+        (certificate, issued.fullchain),
+        (key, issued.encode_key()),
+        (other, b""),
+    ):
+        (home / name).parent.mkdir(exist_ok=True)
+        with (home / name).open("ab") as file:
+            file.write(content)
+    done = add("--from", home / given)
+    assert (done.status, done.err) == (Exit.OK, "")
+    assert (home / "tls/key.pem").read_bytes() == issued.encode_key()
+
+
+@pytest.mark.parametrize(
+    ("words", "advice"),
+    [
+        ("--from {live} --name a.example.org", "--name does not apply"),
+        ("--from {live} --key rsa2048", "--key does not apply"),
+        ("--from-key {live}/privkey.pem", "requires --from"),
+        ("--from {live}/missing", "cannot read"),
+        ("--from {live}/..", "one of: {live}"),
+        ("--from {live} --from-key {live}/fullchain.pem", "private key"),
+        ("--from {live} --to {live}", "must not replace"),
+        ("--from {live} --to {live}/../../archive/" + NAME, "must not replace"),
+        ("--from {live} --container c --probe 1 --probe-wait 0s", "between 1ms and 5m"),
+        ("--from {live} --for nginx --hook-timeout 0s", "between 1ms and 5m"),
+    ],
+)
+def test_mistake_is_explained_and_changes_nothing(add, wiki, live, words, advice):
+    done = add(*words.format(live=live).split())
+    assert done.status != Exit.OK
+    assert advice.format(live=live) in " ".join(done.err.split())
+    assert not wiki.config_file.exists()
+    assert (live / "fullchain.pem").is_symlink()
+
+
+def test_views_name_the_issuer_and_the_shown_line_changes_nothing(add, live, certmesh):
+    assert "Example Trust R1" in add("--from", live).out
+    assert "Example Trust R1" in certmesh("cert", "list").out
+    shown = certmesh("--json", "cert", "show", "wiki").body
+    assert (shown["issuer"], shown["names"]) == ("Example Trust R1", [NAME])
+    words = shlex.split(shown["add_command"])
+    assert certmesh("--json", *words[words.index("cert") :]).body["changed"] is False
+
+
+def test_release_0_5_0_cannot_read_the_service_as_one_of_its_own(add, wiki, live):
+    add("--from", live)
+    with pytest.raises(MalformedMessageError):
+        decode_json(wiki.config_file.read_bytes(), ServiceDescription)
+
+
+def test_renew_deploys_only_a_new_pair_and_fails_for_a_refused_one(add, ca, live, home, certmesh):
+    def renew():
+        done = certmesh("--json", "cert", "renew", "wiki")
+        return done.status, done.body.get("renewed")
+
+    add("--from", live)
+    assert renew() == (Exit.OK, False)
+    ca.issue().save(home / "le")
+    assert renew() == (Exit.OK, True)
+    PublicCA().issue().save(home / "le")
+    assert renew() == (Exit.FAILED, None)
+
+
+def test_advice_for_a_dropped_name_works(add, ca, live, home, certmesh, wiki):
+    add("--from", live)
+    ca.issue("www.example.org").save(home / "le")
+    certmesh("cert", "renew", "wiki")
+    assert certmesh("cert", "edit", "wiki", "--pkcs12").status == Exit.ATTENTION
+    advice = wiki.read_status().report.detail.partition("run sudo certmesh ")[2]
+    assert certmesh(*shlex.split(advice)).status == Exit.OK
+    assert (wiki.read_leaf().names, wiki.read_config().pkcs12) == (("www.example.org",), True)
+
+
+def test_origin_changes_only_after_a_removal(add, ca, live, certmesh, home):
+    ca.issue(NAME, "wiki.home.internal").save(home / "le")
+    private, remove = ("--name", "wiki.home.internal"), "cert remove wiki --keep-files --yes"
+    assert add(*private).status == Exit.OK
+    assert add("--from", live).status == Exit.CONFLICT
+    assert certmesh("cert", "edit", "wiki", "--from", str(live)).status == Exit.CONFLICT
+    for _ in range(2):
+        certmesh(*remove.split())
+        assert add("--from", live).status == Exit.OK
+    assert add(*private).status == Exit.CONFLICT
+    assert certmesh("cert", "edit", "wiki", "--add-name", NAME).status == Exit.USAGE
+    assert (home / "tls/key.pem").read_bytes() == (live / "privkey.pem").read_bytes()
+
+
+def test_command_gets_the_path_of_a_key(add, live, home):
+    assert add("--from", live, "--", "sh", "-c", f'cp "$CERTMESH_KEY" {home}/got').status == Exit.OK
+    assert (home / "got").read_bytes() == (live / "privkey.pem").read_bytes()
+
+
+def test_remove_cannot_revoke_and_leaves_the_source(add, wiki, live, certmesh, home):
+    add("--from", live)
+    assert certmesh("cert", "remove", "wiki", "--revoke", "--yes").status == Exit.CONFLICT
+    assert wiki.config_file.exists()
+    assert certmesh("cert", "remove", "wiki", "--yes").status == Exit.OK
+    assert not wiki.path.exists()
+    assert not (home / "tls").exists()
+    assert (live / "privkey.pem").exists()
+
+
+@pytest.mark.long
+def test_key_holder_says_that_it_cannot_revoke(real_mesh, certmesh):
+    nas, serial = real_mesh["nas"], "abcdef0123456789abcdef"
+    files = SourceReport("/etc/a.crt", issuer="Example R1", names=(NAME,))
+    nas.deployments = (DeploymentReport("mail", "served", serial=serial, source=files),)
+    nas.report_own_certificate()
+    real_mesh.run(6_000)
+    for words in ("status", "cert list --services", "cert show mail@nas"):
+        assert {NAME, "R1"} <= set(certmesh(*words.split()).out.replace(")", "").split())
+    for target in ("mail@nas", serial):
+        done = certmesh("cert", "revoke", target, "--yes")
+        assert (done.status, "cannot revoke" in done.err) == (Exit.CONFLICT, True)
+    done = certmesh("host", "revoke", "nas", "--yes", "--json")
+    assert NAME in msgspec.json.encode(done.body["problems"]).decode()
+
+
+@pytest.mark.long
+def test_from_is_refused_while_a_key_holder_is_older(real_mesh, certmesh, live, home):
+    real_mesh.nominate_standby("nas")
+    real_mesh.levels["nas"] = OWNERS_LEVEL
+    real_mesh.run(20_000)
+    done = certmesh("cert", "add", "mail", "--from", str(live), "--to", f"{home}/tls")
+    assert (done.status, "upgrade nas" in done.err) == (Exit.CONFLICT, True)
+    assert not (home / "tls").exists()

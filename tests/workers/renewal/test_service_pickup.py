@@ -1,0 +1,202 @@
+"""The renewal worker deploys what another program renews, and reports when that goes wrong."""
+
+from pathlib import Path
+
+import pytest
+
+from broker.common.deploy.service import SOURCE_KEYS_DIR
+from broker.common.units import HOUR_S
+from broker.server.rules.pki.authority import der_to_pem
+from tests.support.mesh.in_process_mesh import install_fake_clock
+from tests.support.pki.factories import create_test_ca
+from tests.support.pki.public_ca import NAME, PublicCA
+from tests.support.tls_devices import TLSDevice
+from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
+
+MINUTE_S = 60
+
+
+class Site:
+    """A service from certbot's files. The harness counts whatever it asks the mesh's CA for."""
+
+    def __init__(self, harness, clock, ca, home):
+        self.harness, self.clock, self.ca, self.home = harness, clock, ca, home
+        self.tls = home / "tls"
+
+    def renew(self, **options):
+        issued = self.ca.issue(**options)
+        self.source = issued.save(self.home / "letsencrypt")
+        return issued
+
+    def run(self, **what):
+        """Do what `cert add` does, or with `renew`, `cert renew`."""
+        command = log_events(self.home, f"test ! -e {self.home}/broken")
+        place = {"place": str(self.tls), "created": str(self.tls)}
+        return self.harness.add(source=self.source, command=command, **place, **what)
+
+    def wait(self, seconds, step_s=30):
+        """Let time pass, and return each distinct fault that was reported."""
+        seen = set()
+        for _ in range(seconds // step_s):
+            self.clock.advance(step_s * 1000)
+            seen.add(self.harness.renew_due_and_get_error())
+        return seen - {""}
+
+    def has(self, issued):
+        pair = (self.tls / "combined.pem").read_bytes()
+        return pair == issued.encode_key() + issued.fullchain
+
+    @property
+    def reloads(self):
+        return len(read_events(self.home))
+
+
+@pytest.fixture
+def site(paths, settings, home, monkeypatch):
+    with install_fake_clock() as clock:
+        harness = ServiceCertHarness(paths, settings)
+        yield Site(harness, clock, PublicCA().trust(home, monkeypatch), home)
+        assert harness.sign_count == 0
+
+
+def test_new_pair_is_deployed_within_15_minutes_and_only_once(site):
+    first = site.renew()
+    assert not site.run()
+    assert site.has(first)
+    source = site.harness.report.source
+    assert (source.issuer, source.names) == ("Example Trust R1", (NAME,))
+    assert (site.tls / "ca.pem").read_text() == (site.harness.trust / "ca.pem").read_text()
+    second = site.renew()
+    assert not site.wait(15 * MINUTE_S)
+    assert site.has(second)
+    assert not site.wait(HOUR_S, 300)
+    assert not site.run(renew=True)
+    assert (site.reloads, site.harness.report.serial) == (2, second.serial)
+
+
+def test_versions_have_no_key_and_old_keys_are_deleted(site):
+    for _ in range(6):
+        site.renew()
+        site.run(renew=True)
+    directory = site.harness.directory / "wiki"
+    assert not any(b"PRIVATE" in file.read_bytes() for file in directory.glob("v*/*"))
+    assert len(list((directory / SOURCE_KEYS_DIR).iterdir())) == 3
+
+
+def test_half_written_pair_causes_no_fault(site):
+    site.renew()
+    site.run()
+    second = site.renew()
+    Path(site.source.key).write_bytes(b"")
+    assert not site.wait(15 * MINUTE_S)
+    Path(site.source.key).write_bytes(second.encode_key())
+    assert not site.wait(MINUTE_S)
+    assert site.has(second)
+
+
+@pytest.mark.parametrize("is_timer_member", [False, True])
+def test_lasting_refusal_is_one_fault_until_the_files_are_repaired(site, is_timer_member):
+    first = site.renew()
+    site.run()
+    PublicCA().issue().save(site.home / "letsencrypt")
+    for _ in range(5):
+        site.clock.advance(5 * MINUTE_S * 1000)
+        site.harness.renew_due_and_get_error(new_process=is_timer_member)
+    (fault,) = site.wait(HOUR_S, 300)
+    assert "untrusted CA" in fault
+    assert site.harness.report.has_source_fault
+    assert (site.has(first), site.reloads) == (True, 1)
+    second = site.renew()
+    site.wait(15 * MINUTE_S)
+    assert (site.has(second), site.harness.report.detail) == (True, "")
+
+
+def test_command_learns_of_a_refusal_at_once(site):
+    site.renew()
+    site.run()
+    Path(site.source.key).write_bytes(site.ca.issue().encode_key())
+    assert "does not match" in site.run(renew=True)
+
+
+@pytest.mark.parametrize(
+    ("lifetime_h", "quiet_until_h", "reported_by_h"),
+    [(90 * 24, 22 * 24, 20 * 24), (45 * 24, 11 * 24, 10 * 24), (160, 38, 36), (8760, 528, 480)],
+    ids=["90 days", "45 days", "6 days", "a year"],
+)
+def test_source_is_overdue_in_proportion_to_its_lifetime(
+    site, lifetime_h, quiet_until_h, reported_by_h
+):
+    site.renew(lifetime_s=lifetime_h * HOUR_S)
+    site.run()
+    quiet_s, late_s = (
+        (lifetime_h - quiet_until_h) * HOUR_S,
+        (quiet_until_h - reported_by_h) * HOUR_S,
+    )
+    assert not site.wait(quiet_s, quiet_s)
+    (fault,) = site.wait(late_s, HOUR_S)
+    assert site.source.certificate in fault
+    site.renew()
+    site.wait(15 * MINUTE_S)
+    assert not site.harness.report.detail
+
+
+def test_failed_reload_restores_a_key_that_the_source_no_longer_has(site):
+    first = site.renew()
+    site.run()
+    second = site.renew()
+    for file in site.home.glob(f"letsencrypt/archive/*/*{first.serial}.pem"):
+        file.unlink()
+    (site.home / "broken").touch()
+    assert "rolled back" in site.run(renew=True)
+    assert site.has(first)
+    (site.home / "broken").unlink()
+    site.wait(15 * MINUTE_S)
+    assert (site.has(second), site.harness.report.detail) == (True, "")
+
+
+def test_new_pair_is_noticed_during_the_backoff_of_a_failed_one(site):
+    site.renew()
+    site.run()
+    site.renew()
+    (site.home / "broken").touch()
+    site.wait(6 * HOUR_S, 600)
+    (site.home / "broken").unlink()
+    third = site.renew()
+    site.wait(15 * MINUTE_S)
+    assert site.has(third)
+
+
+@pytest.mark.parametrize(
+    "lost",
+    ["tls/key.pem", "*/_services/wiki/live", "*/_services/wiki/v0001/*", "*/*/*/source-keys/*"],
+)
+def test_lost_files_are_restored(site, lost):
+    issued = site.renew()
+    site.run()
+    files = list(site.home.glob(lost))
+    assert files
+    for file in files:
+        file.unlink()
+    site.wait(15 * MINUTE_S)
+    assert not site.run()
+    assert site.has(issued)
+
+
+def test_rollover_delivers_the_new_root_and_keeps_the_certificate(site):
+    issued = site.renew()
+    site.run()
+    root = der_to_pem(create_test_ca().root)
+    site.harness.others = (root,)
+    (site.harness.trust / "ca.pem").write_text(root)
+    assert not site.harness.renew_due_and_get_error(new_process=True)
+    assert (site.has(issued), (site.tls / "ca.pem").read_text()) == (True, root)
+
+
+def test_probe_judges_the_chain_by_the_systems_roots(site):
+    issued = site.renew()
+    (site.home / "served.pem").write_bytes(issued.encode_key() + issued.fullchain)
+    with TLSDevice() as server:
+        server.load(site.home / "served.pem")
+        assert not site.run(probes=(server.target,))
+    assert site.harness.report.state == "served"
+    assert "previous root" not in (site.harness.directory / "wiki/delivery.json").read_text()
