@@ -102,8 +102,9 @@ def test_lasting_refusal_is_one_fault_until_the_files_are_repaired(site, is_time
     for _ in range(5):
         site.clock.advance(5 * MINUTE_S * 1000)
         site.harness.renew_due_and_get_error(new_process=is_timer_member)
-    (fault,) = site.wait(HOUR_S, 300)
+    fault = site.harness.report.detail
     assert "untrusted CA" in fault
+    assert site.wait(HOUR_S, 300) == {fault}
     assert site.harness.report.has_source_fault
     assert (site.has(first), site.reloads) == (True, 1)
     second = site.renew()
