@@ -33,7 +33,7 @@ class StoredCertificate(Body, frozen=True):
 
 
 class SourceReport(Body, frozen=True):
-    """The files that another program renews, and the issuer and names of the live certificate."""
+    """The files that another program renews, their issuer, and the names of the service."""
 
     certificate: ids.Text
     key: ids.Text = ""

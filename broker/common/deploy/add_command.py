@@ -12,7 +12,8 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
     crl_reload = {True: ["--crl-reload"], False: ["--no-crl-reload"], None: []}
     return [
         *("cert", "add", entered.label),
-        *(entered.source.options if entered.source else _repeat("--name", names)),
+        *(entered.source.options if entered.source else ()),
+        *_repeat("--name", entered.source.names if entered.source else names),
         *_value("--use", entered.use or ""),
         *_value("--to", entered.place),
         *_value("--user", entered.user),

@@ -15,7 +15,7 @@ Activity = Literal["running", "stopped", "crashing", "unknown"]
 
 
 class Source(msgspec.Struct, frozen=True):
-    """The files that another program renews, and the names that their certificate must keep.
+    """The files that another program renews, and the names under which the service uses them.
 
     As entered, `certificate` may be a directory, `key` may be empty, and there are no `names`.
     """

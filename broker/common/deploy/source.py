@@ -57,7 +57,7 @@ def read(source: Source) -> Pair:
         raise FileRejectedError(f"{source.certificate} has over {CHAIN_BYTES_MAX >> 10} KiB of PEM")
     _require_trusted(source.certificate, chain)
     names = tuple(dict.fromkeys(name.lower() for name in get_sans(certificates[0])))
-    if missing := [name for name in source.names if not _is_covered(name, names)]:
+    if missing := [name for name in source.names if not is_covered(name, names)]:
         raise NamesMissingError(f"{source.certificate} lacks {abbreviate_list(missing)}")
     key = load_der_private_key(_load_key(source.key), None)
     if key.public_key() != certificates[0].public_key():
@@ -107,5 +107,5 @@ def _require_trusted(path: str, chain: tuple[bytes, ...]) -> None:
         )
 
 
-def _is_covered(name: str, names: tuple[str, ...]) -> bool:
+def is_covered(name: str, names: tuple[str, ...]) -> bool:
     return name in names or f"*.{name.partition('.')[2]}" in names

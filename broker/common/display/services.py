@@ -20,7 +20,7 @@ def format_names(names: Iterable[str], issuer: str) -> str:
 
 def build_revocation_error(subject: str) -> ConflictError:
     return ConflictError(
-        f"certmesh cannot revoke the certificate of {subject}, because another CA issued it",
+        f"the certificate of {subject} cannot be revoked here, because another CA issued it",
         hint="use the program that renews it, as in certbot revoke",
     )
 

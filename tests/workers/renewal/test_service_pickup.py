@@ -12,6 +12,7 @@ from tests.support.pki.factories import create_test_ca
 from tests.support.pki.public_ca import NAME, PublicCA
 from tests.support.tls_devices import TLSDevice
 from tests.support.workers.service_cert_harness import ServiceCertHarness, log_events, read_events
+from workers.shared.certificates.keyless_store import KeylessStore
 
 MINUTE_S = 60
 
@@ -201,3 +202,11 @@ def test_probe_judges_the_chain_by_the_systems_roots(site):
         assert not site.run(probes=(server.target,))
     assert site.harness.report.state == "served"
     assert "previous root" not in (site.harness.directory / "wiki/delivery.json").read_text()
+
+
+def test_name_of_another_server_is_not_among_those_to_probe(site):
+    issued = site.ca.issue("other.example.org", NAME)
+    site.source = issued.save(site.home / "letsencrypt")
+    site.run()
+    store = KeylessStore(site.harness.directory, "wiki", site.source.names)
+    assert store.load_live_certificate().sans == (NAME,)

@@ -113,12 +113,12 @@ def describe_failure(
 
 
 def _describe_source(source: Source, store: CertificateStore) -> SourceReport:
-    issuer, names = "", source.names
+    issuer, names = "", source.names[:SOURCE_NAMES_MAX]
     with contextlib.suppress(*READ_ERRORS):
         if live := store.load_live_certificate():
             leaf = x509.load_pem_x509_certificate(live.cert.read_bytes())
-            issuer, names = chain_check.format_issuer(leaf), live.sans
-    shown = tuple(replace_unprintable(name[:TEXT_LENGTH_MAX]) for name in names[:SOURCE_NAMES_MAX])
+            issuer = chain_check.format_issuer(leaf)
+    shown = tuple(replace_unprintable(name[:TEXT_LENGTH_MAX]) for name in names)
     return SourceReport(source.certificate, source.key, issuer, shown)
 
 

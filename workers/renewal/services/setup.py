@@ -74,7 +74,7 @@ def _open_store(
     directory: Path, label: str, config: ServiceDescription, keep: int
 ) -> CertificateStore:
     if config.source:
-        return KeylessStore(directory, label)
+        return KeylessStore(directory, label, config.source.names)
     return CertificateStore(directory, label, keep, key_type=config.key, is_service=True)
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
 from typing_extensions import override
 
 from workers.shared.certificates import versions
@@ -14,9 +15,16 @@ from workers.shared.certificates.store import VERSIONS_MIN, CertificateStore, In
 class KeylessStore(CertificateStore):
     """Root keeps a key for each version, so there are no more than a rollback needs."""
 
-    def __init__(self, root: Path, label: str) -> None:
+    def __init__(self, root: Path, label: str, names: tuple[str, ...]) -> None:
         super().__init__(root, label, VERSIONS_MIN, is_service=True)
         self._cache = versions.CertificateVersionCache(label, has_keys=False)
+        self._names = names
+
+    @override
+    def version(self, name: str) -> versions.LiveCertificate | None:
+        """Load a version with only this service's names, since other servers may have the rest."""
+        found = super().version(name)
+        return found and replace(found, sans=self._names)
 
     def install_chain(self, fullchain: bytes) -> InstallResult:
         """Make a chain live that has already been checked against its key and the roots."""

@@ -41,10 +41,10 @@ def list_presented(ledger: Ledger, member_id: str, now: int) -> Expiries:
 
 
 def list_deployed(ledger: Ledger, member_id: str, now: int, service: str = "") -> Expiries:
-    """Return the unexpired certificates that a member reports for one service, or for all."""
+    """Return the CA's unexpired certificates that a member reports for one service, or all."""
     expiries: Expiries = {}
     for report in load_saved_reports_of(ledger, member_id):
-        if service in {"", report.label}:
+        if service in {"", report.label} and not report.source:
             expiries[report.serial] = report.not_after or 0
             expiries |= {one.serial: one.not_after for one in report.stored}
     latest = now + GUEST_LIFETIME_S_MAX

@@ -295,6 +295,7 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
 
 def _describe_files(report: DeploymentReport, setup: ServiceSetup) -> ServiceDescription:
     """Return the options of `cert add` that decide which files there are, and who reads them."""
+    source = report.source
     return msgspec.structs.replace(
         ServiceDescription.start(report.label),
         place=report.place if setup.has_copies else "",
@@ -303,7 +304,7 @@ def _describe_files(report: DeploymentReport, setup: ServiceSetup) -> ServiceDes
         group_readable=setup.group_readable,
         pkcs12=setup.pkcs12,
         dns_common_name=setup.dns_common_name,
-        source=report.source and Source(report.source.certificate, report.source.key),
+        source=source and Source(source.certificate, source.key, source.names),
     )
 
 

@@ -41,7 +41,8 @@ from broker.wire.guests import (
     "names",
     multiple=True,
     metavar="NAME",
-    help="DNS name or IP address that clients use. Repeatable.",
+    help="DNS name or IP address that clients use (with --from, the default is all that the "
+    "certificate has). Repeatable.",
 )
 @click.option(
     "--from",
@@ -193,6 +194,9 @@ def add(
     config = description.finish(config)
     change = description.build_change(names, removed, reset_crl_test, share=share)
     change = change._replace(preset=preset, container=container)
+    if config.source:
+        config = service_source.choose_names(config, change.names, change.removed, kept=())
+        change = change._replace(names=(), removed=())
 
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
     service_names.clear_withdrawn(ctx, service, config.place)

@@ -90,10 +90,13 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         return read_status(self.directory, self.label)
 
     def read_leaf(self) -> LeafSummary | None:
+        """Return the live certificate. Another program's has only the names of this service."""
         try:
-            return read_leaf_summary(self.path / "live" / "cert.pem")
+            leaf = read_leaf_summary(self.path / "live" / "cert.pem")
         except (MalformedMessageError, FileNotFoundError):
             return None
+        config = self.read_config()
+        return replace(leaf, names=config.source.names) if config and config.source else leaf
 
     def read_use(self) -> str:
         """Return whether the live certificate is for a `server` or a `client`, or "" if unknown."""

@@ -14,6 +14,7 @@ from broker.cli.commands.cert.services import (
     presets,
     protected_sites,
     source,
+    source_use,
 )
 from broker.cli.commands.cert.services import changes as service_changes
 from broker.cli.commands.cert.services import container as service_container
@@ -107,7 +108,9 @@ def _print_outcome(
     leaf: LeafSummary,
 ) -> int:
     report, is_new = status.report, leaf != before.leaf
-    instructions = _build_instructions(config, leaf, change.preset, change.container)
+    use = source_use.inspect(config, change.preset)
+    used = replace(leaf, names=tuple(name for name in leaf.names if name not in use.other_names))
+    instructions = _build_instructions(config, used, change.preset, change.container)
     changes = []
     if before.config and before.leaf:
         changes = service_changes.list_changes(
@@ -125,11 +128,15 @@ def _print_outcome(
         for line in changes:
             ctx.screen.line(f"changed {line}")
         _print_dns_notes(ctx, service, change, before.config, config, before.leaf)
-        output.print_names_without_site(ctx, change.preset, report, before.leaf, leaf)
+        output.print_names_without_site(ctx, change.preset, report, before.leaf, used)
     if not change.is_edit:
         output.warn_about_ineffective_options(ctx, service, config, change.names, leaf)
     report = _warn_about_dropped_probes(ctx, config, report)
-    return output.print_next_steps(ctx, service, config, report, change.preset, instructions)
+    code = output.print_next_steps(ctx, service, config, report, change.preset, instructions)
+    if not config.source or config.container:
+        return code
+    is_first = before.config is None
+    return source_use.advise(ctx, config, report, use, instructions, is_first=is_first) or code
 
 
 def _end_removed_sites(

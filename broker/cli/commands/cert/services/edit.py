@@ -102,11 +102,16 @@ def edit(
         source.require_same_origin(ctx, replace(previous, source=Source(given["source"])), previous)
     # The engine knows the address at which a container publishes a port.
     needs_setup = bool(given.keys() - _NODE_FIELDS or (previous.container and given.get("probes")))
+    renames_source = bool(previous.source and (names or removed))
+    needs_setup |= renames_source  # root checks the names
     if needs_setup:
         config, container = _change_setup(ctx, _read_trusted(ctx, service, previous), given)
     else:
         config, container = _change_node_fields(previous, given), None
     change = description.build_change(names, removed, reset_crl_test, share=share)
+    if previous.source and (renames_source or given.keys() & {"source", "source_key"}):
+        config = source.choose_names(config, change.names, change.removed, previous.source.names)
+        change = change._replace(names=(), removed=())
     if service.read_status().wants_names:
         mentioned = (*change.removed, *change.names)
         pending = [name for name in service.read_request().names if name not in mentioned]

@@ -187,6 +187,14 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             and not server_config.locate(files, server_config.build_name_pattern([name]))
         ]
 
+    def locate_file(self, path: str) -> str:
+        """Return where the server's configuration names a file, or "" if that is not known."""
+        with contextlib.suppress(OSError):
+            if self.config_file:
+                files = server_config.read(Path(self.config_file))
+                return server_config.locate(files, re.escape(path))
+        return ""
+
     def _choose_advice(self, names: Sequence[str], port: int) -> str:
         if self.proxy == "caddy":
             keys = proxy_advice.choose_for_caddy(Path(self.config_file), names, port)

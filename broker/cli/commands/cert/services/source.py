@@ -1,7 +1,9 @@
 """`cert add --from`: find and check the files of a certificate that another program renews."""
 
 import os
-from collections.abc import Iterator
+import re
+import shlex
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -16,9 +18,7 @@ from broker.common.errors import ConflictError, FileRejectedError
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
 from broker.wire.node import StatusView
 
-CA_OPTIONS = frozenset(
-    {"--name", "--add-name", "--remove-name", "--share", "--use", "--key", "--dns-common-name"}
-)
+CA_OPTIONS = frozenset({"--share", "--use", "--key", "--dns-common-name"})
 """What only a certificate from the mesh's CA can follow."""
 _CHAIN_FILES = ("fullchain.pem", "fullchain.cer")
 """The names that certbot and acme.sh use. Caddy and lego name the file after the site."""
@@ -28,7 +28,7 @@ def require_no_ca_options(given: set[str]) -> None:
     if options := sorted(given & CA_OPTIONS):
         raise click.UsageError(
             f"{options[0]} does not apply to a certificate from --from; its own program chooses "
-            "the names and the key"
+            "what is in it"
         )
 
 
@@ -76,10 +76,30 @@ def fill_in(entered: ServiceDescription) -> ServiceDescription:
     path, key = _make_absolute(entered.source.certificate), entered.source.key
     with run_as_root_if_started_as_root() as is_root:
         certificate = _find_certificate(path) if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
+        _require_renewed(certificate)
         _require_visible(certificate, is_root=is_root)
         key_file = _make_absolute(key) if key else _find_key(certificate)
         source = Source(str(certificate), str(key_file))
         return replace(entered, source=replace(source, names=reader.read(source).names))
+
+
+def choose_names(
+    config: ServiceDescription, added: Sequence[str], removed: Sequence[str], kept: Sequence[str]
+) -> ServiceDescription:
+    """Give the service the `kept` and `added` names, or else all those of its certificate."""
+    from broker.common.deploy import source as reader  # noqa: PLC0415 (slow import)
+
+    assert config.source is not None
+    with run_as_root_if_started_as_root():
+        offered = reader.read(replace(config.source, names=())).names
+    hint = f"choose from {abbreviate_list(offered)}"
+    if missing := [name for name in added if not reader.is_covered(name, offered)]:
+        raise ConflictError(f"{config.source.certificate} lacks {missing[0]}", hint=hint)
+    chosen = [name for name in (*kept, *added) if reader.is_covered(name, offered)] or offered
+    names = tuple(dict.fromkeys(name for name in chosen if name not in removed))
+    if not names:
+        raise ConflictError(f"{config.label} would have no name left", hint=hint)
+    return replace(config, source=replace(config.source, names=names))
 
 
 def require_separate_place(config: ServiceDescription) -> None:
@@ -116,6 +136,15 @@ def _require_visible(path: Path, *, is_root: bool) -> None:
             if needs_root
             else "get the certificate with your ACME client first, and give its file or directory",
         ) from None
+
+
+def _require_renewed(certificate: Path) -> None:
+    if match := re.fullmatch(r"(.*)/archive/([^/]+)/[a-z]+\d+\.pem", str(certificate)):
+        live = Path(match[1], "live", match[2])
+        if os.path.lexists(live):
+            raise FileRejectedError(
+                f"certbot never renews {certificate}", hint=f"use --from {shlex.quote(str(live))}"
+            )
 
 
 def _find_certificate(directory: Path) -> Path:

@@ -8,8 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import source
+from broker.cli.commands.cert.services import presets, source
 from broker.cli.commands.cert.services.certs import ServiceFiles
+from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.exit_codes import Exit
@@ -82,7 +83,9 @@ def test_files_of_each_program_are_found(add, ca, home, given, certificate, key,
 @pytest.mark.parametrize(
     ("words", "advice"),
     [
-        ("--from {live} --name a.example.org", "--name does not apply"),
+        ("--from {live} --name a.example.org", f"choose from {NAME}"),
+        (f"--from {{live}} --remove-name {NAME}", "no name left"),
+        (f"--from {{live}}/../../archive/{NAME}/fullchain1.pem", "use --from {live}"),
         ("--from {live} --key rsa2048", "--key does not apply"),
         ("--from-key {live}/privkey.pem", "requires --from"),
         ("--from {live}/missing", "cannot read"),
@@ -140,6 +143,52 @@ def test_advice_for_a_dropped_name_works(add, ca, live, home, certmesh, wiki):
     assert (wiki.read_leaf().names, wiki.read_config().pkcs12) == (("www.example.org",), True)
 
 
+def test_service_has_only_the_chosen_names_until_an_edit(add, ca, live, home, certmesh, wiki):
+    def edit(*words):
+        assert certmesh("cert", "edit", "wiki", *words).status == Exit.OK
+        assert wiki.read_status().report.source.names == wiki.read_leaf().names
+        return wiki.read_leaf().names
+
+    ca.issue(NAME, "*.example.net").save(home / "le")
+    assert add("--from", live, "--name", "a.example.net").status == Exit.OK
+    assert "--name a.example.net" in certmesh("--json", "cert", "show", "wiki").body["add_command"]
+    assert edit("--from", str(live)) == edit("--pkcs12") == ("a.example.net",)
+    assert edit("--add-name", NAME) == ("a.example.net", NAME)
+    assert edit("--remove-name", "a.example.net") == (NAME,)
+
+
+@pytest.fixture
+def nginx(home, monkeypatch):
+    """The configuration file of an nginx preset that adds no options."""
+    file = home / "nginx.conf"
+    preset = replace(presets.load()["nginx"], config_file=str(file))
+    monkeypatch.setattr(presets, "load", lambda: {"nginx": preset})
+    monkeypatch.setattr(presets.Preset, "fill_in", lambda _, config: config)
+    return file
+
+
+def serve(nginx, key, name=NAME):
+    nginx.write_text(f"server {{ listen 443 ssl; server_name {name}; ssl_certificate_key {key}; }}")
+
+
+def test_server_that_reads_the_source_is_told_to_read_the_copies(add, live, nginx, home):
+    serve(nginx, live / "privkey.pem")
+    done = add("--from", live, "--for", "nginx")
+    assert (done.status, f"{nginx} line 1" in done.err) == (Exit.ATTENTION, True)
+    assert f"ssl_certificate_key {home}/tls/key.pem;" in done.out
+    serve(nginx, home / "tls/key.pem")
+    done = add("--from", live, "--for", "nginx")
+    assert (done.status, "ssl_certificate" in done.out) == (Exit.OK, False)
+
+
+def test_name_of_another_server_is_not_added_to_the_site(add, ca, live, nginx, home):
+    ca.issue(NAME, "other.example.org").save(home / "le")
+    serve(nginx, live / "privkey.pem")
+    done = add("--from", live, "--for", "nginx", "--json")
+    assert "other.example.org" not in done.body["site_lines"] + done.body["advice"]
+    assert "--remove-name other.example.org" in add("--from", live, "--for", "nginx").err
+
+
 def test_origin_changes_only_after_a_removal(add, ca, live, certmesh, home):
     ca.issue(NAME, "wiki.home.internal").save(home / "le")
     private, remove = ("--name", "wiki.home.internal"), "cert remove wiki --keep-files --yes"
@@ -150,7 +199,6 @@ def test_origin_changes_only_after_a_removal(add, ca, live, certmesh, home):
         certmesh(*remove.split())
         assert add("--from", live).status == Exit.OK
     assert add(*private).status == Exit.CONFLICT
-    assert certmesh("cert", "edit", "wiki", "--add-name", NAME).status == Exit.USAGE
     assert (home / "tls/key.pem").read_bytes() == (live / "privkey.pem").read_bytes()
 
 
@@ -173,16 +221,19 @@ def test_remove_cannot_revoke_and_leaves_the_source(add, wiki, live, certmesh, h
 def test_key_holder_says_that_it_cannot_revoke(real_mesh, certmesh):
     nas, serial = real_mesh["nas"], "abcdef0123456789abcdef"
     files = SourceReport("/etc/a.crt", issuer="Example R1", names=(NAME,))
-    nas.deployments = (DeploymentReport("mail", "served", serial=serial, source=files),)
+    end = wall_clock_s() + 86_400
+    report = DeploymentReport("mail", "served", serial=serial, not_after=end, source=files)
+    nas.deployments = (report,)
     nas.report_own_certificate()
     real_mesh.run(6_000)
     for words in ("status", "cert list --services", "cert show mail@nas"):
         assert {NAME, "R1"} <= set(certmesh(*words.split()).out.replace(")", "").split())
     for target in ("mail@nas", serial):
         done = certmesh("cert", "revoke", target, "--yes")
-        assert (done.status, "cannot revoke" in done.err) == (Exit.CONFLICT, True)
+        assert (done.status, "cannot be revoked" in done.err) == (Exit.CONFLICT, True)
     done = certmesh("host", "revoke", "nas", "--yes", "--json")
     assert NAME in msgspec.json.encode(done.body["problems"]).decode()
+    assert real_mesh.primary().broker.ledger.find_certificate(serial) is None
 
 
 @pytest.mark.long

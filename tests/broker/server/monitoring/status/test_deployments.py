@@ -50,7 +50,7 @@ from broker.wire.inventory import (
     ListCertificates,
     RevokeCertificate,
 )
-from broker.wire.metrics import GetMetrics, Metric, MetricsView
+from broker.wire.metrics import Metric
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.notifications import ListNotifications, NotificationsView
 from broker.wire.renewal import RenewalAnswer
@@ -65,6 +65,13 @@ from broker.wire.roster import (
 )
 from broker.wire.ssh import ListSSHCertificates, SSHCertificatesView
 from broker.wire.ssh_trust import SSHHostReport
+from tests.support.mesh.deployment_reports import (
+    get_status,
+    issue,
+    list_states,
+    read_metric,
+    report,
+)
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
@@ -90,46 +97,16 @@ def mesh(home: Path) -> Iterator[InProcessMesh]:
         yield opened
 
 
-def issue(mesh: InProcessMesh, host: str = "nas", label: str = "wiki") -> DeploymentReport:
-    """Issue a ten-hour certificate for a service, and return the report of its deployment."""
-    grant = AuthorizeServiceCertificate(label, (f"{label}.home.arpa",), None, host, "ann")
-    primary = mesh.primary()
-    primary.ask(Service.CONSOLE, replace(grant, lifetime_s=10 * HOUR_S), GuestView)
-    request = IssueServiceCertificate(label, make_csr(label), mesh[host].peer)
-    issued = primary.ask(Service.GATEWAY, request, RenewalAnswer).issued
-    return DeploymentReport(label, "served", serial=issued.serial, not_after=issued.not_after)
-
-
 def fail(deployed: DeploymentReport, step: Any = "reload") -> DeploymentReport:
     # A failed request leaves the state of the last deployment as it was.
     state: Any = {"issue": deployed.state, "probe": "stale"}.get(step, "failed")
     return replace(deployed, state=state, step=step, detail="no such unit")
 
 
-def report(mesh: InProcessMesh, *reports: DeploymentReport, host: str = "nas") -> None:
-    mesh[host].deployments = reports
-    mesh[host].report_own_certificate()
-    run_notification_checks(mesh)
-
-
-def get_status(node: InProcessNode) -> StatusView:
-    return node.ask(Service.CONSOLE, GetStatus(), StatusView)
-
-
 def list_warnings(node: InProcessNode) -> list[str]:
     """Return the warnings about the service, apart from that about its short lifetime."""
     problems = get_status(node).problems
     return [p.text for p in problems if "wiki" in p.text and p.code != "outage.budget_not_met"]
-
-
-def list_states(node: InProcessNode, host: str = "nas") -> dict[str, str]:
-    view = node.ask(Service.CONSOLE, ListDeployments(host), DeploymentsView)
-    return {entry.name: entry.state for entry in view.deployments if entry.kind == "service"}
-
-
-def read_metric(node: InProcessNode, metric: Metric) -> dict[tuple[str, ...], float]:
-    view = node.ask(Service.CONSOLE, GetMetrics(), MetricsView)
-    return {sample.labels: sample.value for sample in view.readings if sample.metric == metric.name}
 
 
 def run_doctor(node: InProcessNode) -> list[str]:

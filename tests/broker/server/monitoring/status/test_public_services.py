@@ -20,7 +20,7 @@ from broker.wire.fact_levels import OWNERS_LEVEL
 from broker.wire.ids import Service
 from broker.wire.metrics import Metric
 from broker.wire.roster import GetMember, MemberView
-from tests.broker.server.monitoring.status.test_deployments import (
+from tests.support.mesh.deployment_reports import (
     get_status,
     issue,
     list_states,
@@ -105,7 +105,7 @@ def test_grant_that_the_service_had_before_raises_no_problem(mesh):
     steps = mesh["atlas"].ask(Service.CONSOLE, GetMember("nas"), MemberView).replacement
     assert "\n".join(step.command for step in steps) == (
         "certmesh cert add wiki --from '/etc/le/my site.crt' --from-key /etc/le/a.key "
-        "--to /srv/tls --reload postfix"
+        "--name mail.example.org --to /srv/tls --reload postfix"
     )
 
 

@@ -1,0 +1,75 @@
+"""Check how a server uses another program's certificate, as far as a probe cannot tell.
+
+The copies have the same certificate as the source, so a server that still reads the source passes.
+"""
+
+import sys
+from typing import NamedTuple
+
+from broker.cli.commands.cert.services import output, presets
+from broker.cli.context import CLIContext
+from broker.cli.node.privileges import run_as_root_if_started_as_root
+from broker.common.deploy.service import ServiceDescription
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.deployments import DeploymentReport
+from broker.wire.problems import ProblemCode
+
+
+class SourceUse(NamedTuple):
+    """What the server's configuration shows.
+
+    Attributes:
+        location: The file and line that name the source's key, if one was found.
+        other_names: The names without a site, if some other name has one.
+    """
+
+    location: str = ""
+    reads_copies: bool = False
+    other_names: tuple[str, ...] = ()
+
+
+def inspect(config: ServiceDescription, preset: str | None) -> SourceUse:
+    if config.source is None or preset is None:
+        return SourceUse()
+    server, names = presets.load()[preset], config.source.names
+    with run_as_root_if_started_as_root():
+        unlisted = server.list_names_without_site(names)
+        return SourceUse(
+            server.locate_file(config.source.key),
+            bool(server.locate_file(f"{config.place}/")),
+            tuple(unlisted) if len(unlisted) < len(names) else (),
+        )
+
+
+def advise(
+    ctx: CLIContext,
+    config: ServiceDescription,
+    report: DeploymentReport,
+    use: SourceUse,
+    instructions: presets.Instructions,
+    *,
+    is_first: bool,
+) -> Exit | None:
+    """Print what is left to do, and return a status if the server is known to read the source."""
+    sys.stdout.flush()
+    if use.other_names and report.state != "served":
+        options = output.format_repeated_option("--remove-name", use.other_names)
+        ctx.screen.print_note(
+            f"no site lists {', '.join(use.other_names)}; if that is another server's, run: "
+            + ctx.format_command(f"cert edit {config.label} {options}")
+        )
+    harm = "so a bad renewal can be neither refused nor rolled back"
+    if use.location:
+        text = f"{use.location} reads the files of --from instead of the copies, {harm}"
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, text, config.label)
+    elif is_first and not use.reads_copies and report.state == "served":
+        ctx.screen.print_note(
+            f"the server may still read the files of --from, {harm}; make it read fullchain.pem "
+            f"and key.pem from {config.place}"
+        )
+    else:
+        return None
+    if instructions.settings and not ctx.json and not report.detail:  # else they were printed
+        ctx.screen.print_note("Replace its certificate settings with these, and reload it.")
+        ctx.screen.print_multiline(instructions.settings)
+    return Exit.ATTENTION if use.location else None
