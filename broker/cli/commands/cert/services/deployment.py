@@ -135,8 +135,7 @@ def _print_outcome(
     code = output.print_next_steps(ctx, service, config, report, change.preset, instructions)
     if not config.source or config.container:
         return code
-    is_first = before.config is None
-    return source_use.advise(ctx, config, report, use, instructions, is_first=is_first) or code
+    return source_use.advise(ctx, config, report, use, instructions, is_edit=change.is_edit) or code
 
 
 def _end_removed_sites(

@@ -62,6 +62,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     starttls_only: bool = False
     ipv6: str = ""
     config_file: str = ""
+    settings_file: str = ""
     conflict: str = ""
     default_port_only: bool = False
     settings: str = ""
@@ -190,9 +191,8 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def locate_file(self, path: str) -> str:
         """Return where the server's configuration names a file, or "" if that is not known."""
         with contextlib.suppress(OSError):
-            if self.config_file:
-                files = server_config.read(Path(self.config_file))
-                return server_config.locate(files, re.escape(path))
+            if main := self.config_file or self.settings_file:
+                return server_config.locate(server_config.read(Path(main)), re.escape(path))
         return ""
 
     def _choose_advice(self, names: Sequence[str], port: int) -> str:

@@ -75,10 +75,11 @@ def fill_in(entered: ServiceDescription) -> ServiceDescription:
 
     path, key = _make_absolute(entered.source.certificate), entered.source.key
     with run_as_root_if_started_as_root() as is_root:
+        _require_renewed(path)
         certificate = _find_certificate(path) if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
-        _require_renewed(certificate)
         _require_visible(certificate, is_root=is_root)
         key_file = _make_absolute(key) if key else _find_key(certificate)
+        _require_renewed(key_file)
         source = Source(str(certificate), str(key_file))
         return replace(entered, source=replace(source, names=reader.read(source).names))
 
@@ -138,12 +139,13 @@ def _require_visible(path: Path, *, is_root: bool) -> None:
         ) from None
 
 
-def _require_renewed(certificate: Path) -> None:
-    if match := re.fullmatch(r"(.*)/archive/([^/]+)/[a-z]+\d+\.pem", str(certificate)):
+def _require_renewed(path: Path) -> None:
+    if match := re.fullmatch(r"(.*)/archive/([^/]+)(/[^/]+\.pem)?", str(path)):
         live = Path(match[1], "live", match[2])
         if os.path.lexists(live):
             raise FileRejectedError(
-                f"certbot never renews {certificate}", hint=f"use --from {shlex.quote(str(live))}"
+                f"certbot does not renew the files in {match[1]}/archive",
+                hint=f"use --from {shlex.quote(str(live))}, without --from-key",
             )
 
 

@@ -48,7 +48,7 @@ def advise(
     use: SourceUse,
     instructions: presets.Instructions,
     *,
-    is_first: bool,
+    is_edit: bool,
 ) -> Exit | None:
     """Print what is left to do, and return a status if the server is known to read the source."""
     sys.stdout.flush()
@@ -59,17 +59,29 @@ def advise(
             + ctx.format_command(f"cert edit {config.label} {options}")
         )
     harm = "so a bad renewal can be neither refused nor rolled back"
-    if use.location:
-        text = f"{use.location} reads the files of --from instead of the copies, {harm}"
-        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, text, config.label)
-    elif is_first and not use.reads_copies and report.state == "served":
-        ctx.screen.print_note(
-            f"the server may still read the files of --from, {harm}; make it read fullchain.pem "
-            f"and key.pem from {config.place}"
-        )
-    else:
+    reads_source = f"{use.location} reads the files of --from instead of the copies, {harm}"
+    if use.reads_copies:
+        if use.location:
+            ctx.screen.print_note(f"{reads_source}; for another site, add a service")
         return None
-    if instructions.settings and not ctx.json and not report.detail:  # else they were printed
+    if use.location:
+        ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, reads_source, config.label)
+    elif is_edit or report.state != "served":
+        return None
+    else:
+        ctx.screen.print_note(
+            f"the server may still read the files of --from, {harm}; unless it already does, "
+            f"make it read fullchain.pem and key.pem from {config.place}"
+        )
+    if not (ctx.json or report.detail):  # with a fault, they have been printed
+        _print_configuration(ctx, instructions)
+    return Exit.ATTENTION if use.location else None
+
+
+def _print_configuration(ctx: CLIContext, instructions: presets.Instructions) -> None:
+    if instructions.settings:
         ctx.screen.print_note("Replace its certificate settings with these, and reload it.")
         ctx.screen.print_multiline(instructions.settings)
-    return Exit.ATTENTION if use.location else None
+    elif instructions.setup:
+        ctx.screen.print_note(instructions.advice)
+        ctx.screen.print_multiline(instructions.setup)

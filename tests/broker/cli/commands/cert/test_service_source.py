@@ -1,5 +1,6 @@
 """`cert add --from`, and what the other commands say about such a service."""
 
+import re
 import shlex
 from pathlib import Path
 
@@ -19,6 +20,8 @@ from broker.wire.fact_levels import OWNERS_LEVEL
 from broker.wire.json_files import decode_json
 from tests.support.pki.public_ca import NAME, PublicCA
 from tests.support.workers.service_cert_harness import ServiceCertHarness
+
+POSTFIX = presets.load("debian")["postfix"]
 
 
 @pytest.fixture
@@ -85,7 +88,8 @@ def test_files_of_each_program_are_found(add, ca, home, given, certificate, key,
     [
         ("--from {live} --name a.example.org", f"choose from {NAME}"),
         (f"--from {{live}} --remove-name {NAME}", "no name left"),
-        (f"--from {{live}}/../../archive/{NAME}/fullchain1.pem", "use --from {live}"),
+        (f"--from {{live}}/../../archive/{NAME}", "use --from {live},"),
+        (f"--from {{live}} --from-key {{live}}/../../archive/{NAME}/k1.pem", "use --from {live},"),
         ("--from {live} --key rsa2048", "--key does not apply"),
         ("--from-key {live}/privkey.pem", "requires --from"),
         ("--from {live}/missing", "cannot read"),
@@ -179,6 +183,20 @@ def test_server_that_reads_the_source_is_told_to_read_the_copies(add, live, ngin
     serve(nginx, home / "tls/key.pem")
     done = add("--from", live, "--for", "nginx")
     assert (done.status, "ssl_certificate" in done.out) == (Exit.OK, False)
+
+
+def test_another_site_that_reads_the_source_is_no_fault(add, live, nginx, home):
+    nginx.write_text(f"a {live}/privkey.pem;\nb {home}/tls/key.pem;")
+    done = add("--from", live, "--for", "nginx")
+    assert (done.status, "another site" in done.err) == (Exit.OK, True)
+
+
+def test_postfix_that_reads_the_source_gets_its_commands(add, live, nginx, home, monkeypatch):
+    monkeypatch.setattr(presets, "load", lambda: {"postfix": replace(POSTFIX, settings_file=nginx)})
+    nginx.write_text(f"smtpd_tls_key_file = {live}/privkey.pem")
+    done = add("--from", live, "--for", "postfix")
+    assert done.status == Exit.ATTENTION
+    assert {"postconf", f"{home}/tls"} <= set(re.findall(r"postconf|/\S+/tls", done.out))
 
 
 def test_name_of_another_server_is_not_added_to_the_site(add, ca, live, nginx, home):
