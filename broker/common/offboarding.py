@@ -2,6 +2,7 @@
 
 A similar name may be somebody else's, and most revocations are permanent. Access therefore ends
 only if the person owns it, or the operator typed its exact name or confirmed that one entry.
+A host ends only if the person owns it, and takes its services with it.
 """
 
 import re
@@ -22,13 +23,15 @@ from broker.wire.guests import RevokeGuest
 from broker.wire.hostname import is_dns_name
 from broker.wire.login import BlockPerson
 from broker.wire.problems import Problem, ProblemCode
+from broker.wire.roster import RevokeMember
 from broker.wire.ssh import NAME_PATTERN, RevokeSSHUser
 from broker.wire.tokens import RevokeToken
 
 PROBLEM_LENGTH_MAX = 1_000
 _REMOTE_KINDS = (AccessKind.DEVICE, AccessKind.SIGN_IN)
-"""What a token or session may end. The routes that revoke the other kinds refuse them too."""
-_PERSONAL_KINDS = (*_REMOTE_KINDS, AccessKind.SSH_USER, AccessKind.TOKEN)
+"""What an API token may end."""
+_CREDENTIAL_KINDS = (*_REMOTE_KINDS, AccessKind.SSH_USER, AccessKind.TOKEN)
+_PERSONAL_KINDS = (*_CREDENTIAL_KINDS, AccessKind.HOST)
 _SHORTFALLS = (ProblemCode.ACCESS_REMAINS, ProblemCode.SSH_KEYS_NOT_REVOKED)
 
 
@@ -103,13 +106,16 @@ def _plan(primary: AccessBackend, request: wire.EndAccess) -> wire.EndAccessAnsw
             hint="give fewer names at a time",
         )
     found = [one for one in matches if one.name not in request.keep]
-    personal = _of_kind(found, *_PERSONAL_KINDS)
+    kept = tuple(one for one in matches if one.name in request.keep)
+    personal = tuple(filter(_is_personal, found))
     allowed = _REMOTE_KINDS if request.by_token_or_session else _PERSONAL_KINDS
-    chosen = tuple(one for one in _of_kind(found, *allowed) if _is_chosen(request, one))
+    chosen = tuple(one for one in _of_kind(personal, *allowed) if _is_chosen(request, one))
+    chosen = _list_services_of(chosen, found, kept) + chosen
     lost = list(_iter_unrecorded(primary, view, request, chosen))
     forbidden = tuple(
         one for one in (*personal, *lost) if one.kind not in allowed and _is_certain(request, one)
     )
+    servers = _of_kind(found, AccessKind.HOST, AccessKind.SERVICE)
     unmatched = _list_unmatched(request, own, personal)
     may_sign_in = view.has_sign_in and not _of_kind(found, AccessKind.SIGN_IN)
     return wire.EndAccessAnswer(
@@ -118,8 +124,8 @@ def _plan(primary: AccessBackend, request: wire.EndAccess) -> wire.EndAccessAnsw
         unrecorded=_of_kind(lost, *allowed),
         similar=tuple(one for one in personal if one not in chosen + forbidden),
         forbidden=forbidden,
-        servers=_of_kind(found, AccessKind.HOST, AccessKind.SERVICE),
-        kept=tuple(one for one in matches if one.name in request.keep),
+        servers=tuple(one for one in servers if one not in personal + chosen),
+        kept=kept,
         unmatched=unmatched,
         may_sign_in=may_sign_in,
         blocked=view.blocked,
@@ -128,6 +134,23 @@ def _plan(primary: AccessBackend, request: wire.EndAccess) -> wire.EndAccessAnsw
         allowed_kinds=allowed,
         sessions=_of_kind(found, AccessKind.SESSION),
     )
+
+
+def _is_personal(access: Access) -> bool:
+    is_own_host = access.kind is AccessKind.HOST and access.match == "owned"
+    return is_own_host or access.kind in _CREDENTIAL_KINDS
+
+
+def _list_services_of(
+    chosen: tuple[Access, ...], found: list[Access], kept: tuple[Access, ...]
+) -> tuple[Access, ...]:
+    hosts = _names(_of_kind(chosen, AccessKind.HOST))
+    if spared := next((one for one in kept if one.part_of in hosts), None):
+        raise ConflictError(
+            f"cannot keep {spared.name}, which ends with its host; nothing was revoked",
+            hint=f"keep the host too, with --keep {spared.part_of}",
+        )
+    return tuple(one for one in found if one.part_of in hosts)
 
 
 def _list_unmatched(
@@ -250,12 +273,16 @@ def _revoke(
             user = RevokeSSHUser(name, reason=reason, operator=operator, force=force)
             answer = primary.call(user)
             return revocation_report.describe_ssh_omission(answer, name)
-        case AccessKind.DEVICE:
+        case AccessKind.DEVICE | AccessKind.SERVICE:
             device = RevokeGuest(name, reason, operator, force=force)
             primary.call(device)
         case AccessKind.TOKEN:
             token = RevokeToken(name, operator)
             primary.call(token)
+        case AccessKind.HOST:
+            return revocation_report.describe_host_remnant(
+                primary.call(RevokeMember(name, reason, operator))
+            )
         case _:
             raise AssertionError(f"a {access.kind} is not personal access")
     return None

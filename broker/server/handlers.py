@@ -49,7 +49,7 @@ from broker.server.holders.guests import handlers as guest_requests
 from broker.server.holders.guests import probes as guest_probes
 from broker.server.holders.login import blocks, people, sign_in
 from broker.server.holders.login import config as login_config
-from broker.server.holders.renewal_scheduling import expired
+from broker.server.holders.renewal_scheduling import expired, service_renewals
 from broker.server.holders.renewal_scheduling import handlers as renewal_requests
 from broker.server.holders.revocation_publishing import (
     member_reports,
@@ -66,7 +66,7 @@ from broker.server.monitoring.health import deployments
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.shared_settings import handlers as sharing_requests
 from broker.server.monitoring.shared_settings import reporters
-from broker.server.monitoring.status import compliance, metrics
+from broker.server.monitoring.status import checklist, compliance, metrics, service_page
 from broker.server.monitoring.status import node as status_node
 from broker.server.subsystems import Subsystems
 from broker.wire.base import Request
@@ -102,6 +102,9 @@ HANDLERS = collect_declared_handlers(
     tokens,
     expired,
     renewal_requests,
+    service_renewals,
+    service_page,
+    checklist,
     guest_requests,
     guest_probes,
     inventory_requests,

@@ -1,4 +1,4 @@
-"""Messages about who owns a device, an SSH key or an API token."""
+"""Messages about who owns a device, an SSH key, an API token or a host."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -7,7 +7,7 @@ from msgspec import Meta
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, Reply
-from broker.wire.ids import Count, Host, Text
+from broker.wire.ids import Count, Host, Text, UnixSeconds
 
 Person = Annotated[str, Meta(max_length=253)]
 """The name or email address of an owner, or empty for none."""
@@ -25,7 +25,8 @@ class AccessKind(StrEnum):
     SERVICE = "service"
 
 
-OWNABLE_KINDS = (AccessKind.DEVICE, AccessKind.SSH_USER, AccessKind.TOKEN)
+CREDENTIAL_KINDS = (AccessKind.DEVICE, AccessKind.SSH_USER, AccessKind.TOKEN)
+OWNABLE_KINDS = (*CREDENTIAL_KINDS, AccessKind.HOST)
 KIND_NOUNS = {
     AccessKind.DEVICE: "device",
     AccessKind.SSH_USER: "SSH user",
@@ -38,12 +39,12 @@ KIND_NOUNS = {
 """The values of `Access.what`, which older clients compare."""
 
 
-@endpoint("POST /v1/owners", "Set the owner of a device, SSH user or API token.", scope="admin")
+@endpoint("POST /v1/owners", "Set the owner of a device, SSH user, token or host.", scope="admin")
 class SetOwner(APIRequest["OwnerChange"], frozen=True, tag="set-owner"):
     """Record whose access this is, which grants nothing. An empty `person` removes the owner.
 
-    `access_kind` may be null if only one kind has this name. A token or session can only give an
-    owner to a device that has none.
+    `access_kind` may be null if only one kind has this name, not counting a host. A token can only
+    give an owner to a device that has none, and a dashboard session also to such a host.
     """
 
     access_kind: AccessKind | None
@@ -51,6 +52,7 @@ class SetOwner(APIRequest["OwnerChange"], frozen=True, tag="set-owner"):
     person: Person
     operator: Text = ""
     by_token_or_session: bool = False
+    by_page: bool = False
 
 
 class OwnerChange(Reply, frozen=True, tag="owner-change"):
@@ -67,22 +69,26 @@ class OwnerChange(Reply, frozen=True, tag="owner-change"):
 )
 @endpoint("GET /v1/owners/{name}", "Show who owns a device, SSH user or API token.", scope="admin")
 class ListOwners(APIRequest["OwnersView"], frozen=True, tag="list-owners"):
-    """List client devices, owned servers, SSH users, API tokens, sign-ins and sessions.
+    """List client devices, owned servers and hosts, SSH users, tokens, sign-ins and sessions.
 
-    With `name`, list only the recorded owner of each device, SSH user and API token of that name.
-    A standby answers that itself.
+    With `name`, list only the recorded owner of each device, SSH user, API token and owned host of
+    that name. A standby answers that itself.
     """
 
     name: Text = ""
 
 
 class OwnedAccess(Body, frozen=True):
-    """Access and its owner, if any. `detail` describes its roles or scopes for display."""
+    """Access and its owner, if any. `detail` describes its roles or scopes for display.
+
+    `expires_at` is null if it has no expiry, or if a host renews it.
+    """
 
     kind: AccessKind
     name: Text
     person: Text = ""
     detail: Text = ""
+    expires_at: UnixSeconds | None = None
 
 
 class OwnersView(Reply, frozen=True, tag="owners-view"):

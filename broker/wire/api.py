@@ -20,7 +20,7 @@ R = TypeVar("R", bound=Reply)
 C = TypeVar("C", bound=type[Request])
 
 TIMEOUT_MS = 5_000
-CALLER_FIELDS = ("operator", "own_guests_only", "by_token_or_session")
+CALLER_FIELDS = ("operator", "own_guests_only", "by_token_or_session", "by_page")
 """Fields that the console fills in from the authenticated caller. No body contains them."""
 
 

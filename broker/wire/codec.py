@@ -45,6 +45,7 @@ _ADDED_FIELDS = {
     "revoke-member": ("stolen", "replaced"),
     "revoke-token": ("dry_run",),
     "set-enrollment": ("reset",),
+    "set-owner": ("by_page",),
     "sign-ssh-user-key": ("person",),
     "withdraw-dashboard": ("dry_run",),
 }

@@ -16,6 +16,7 @@ STORED_MAX = 4
 
 SUCCESSOR_LENGTH_MAX = 253
 SOURCE_NAMES_MAX = 100
+SITES_MAX = 16
 
 DeploymentStep = Literal["", "issue", "copy", "reload", "probe"]
 """The step at which a deployment failed, or empty.
@@ -41,6 +42,25 @@ class SourceReport(Body, frozen=True):
     names: Annotated[tuple[ids.Text, ...], Meta(max_length=SOURCE_NAMES_MAX)] = ()
 
 
+class SiteReport(Body, frozen=True):
+    """The last test of whether a site refuses revoked clients. See `common.deploy.sites`."""
+
+    site: ids.Text
+    result: ids.Text
+    is_required: bool = False
+    is_overdue: bool = False
+
+
+class ServiceRenewal(Body, frozen=True):
+    """An operator's request that a host renew one of its services."""
+
+    label: ids.Host
+    request_id: ids.Hex
+
+
+ServiceRenewals = Annotated[tuple[ServiceRenewal, ...], Meta(max_length=DEPLOYMENTS_MAX)]
+
+
 class DeploymentReport(Body, frozen=True):
     """The state of one service certificate on the node that deploys it.
 
@@ -63,7 +83,8 @@ class DeploymentReport(Body, frozen=True):
     `approval_hint` is the CA's advice on how to approve the request, if nothing else is missing.
     `successor` is the container that runs in place of the service's, as in a renamed project.
     `source` is null unless another program renews the certificate, which the CA then knows nothing
-    about.
+    about. `sites` is null from an older node, or if there is no room for it. `answered` is the ID
+    of the last `ServiceRenewal` that has a result.
     """
 
     label: ids.Host
@@ -85,6 +106,8 @@ class DeploymentReport(Body, frozen=True):
     approval_hint: ids.Text = ""
     successor: Annotated[str, Meta(max_length=SUCCESSOR_LENGTH_MAX)] = ""
     source: SourceReport | None = None
+    sites: Annotated[tuple[SiteReport, ...], Meta(max_length=SITES_MAX)] | None = None
+    answered: ids.Hex = ""
 
     @property
     def needs_ca_at(self) -> ids.UnixSeconds | None:

@@ -27,7 +27,7 @@ class EndAccess(APIRequest["EndAccessAnswer"], frozen=True, tag="end-access"):
 
     Names in `keep` are spared. `confirmed` replaces that choice with entries of a dry run's
     `access` and `similar`, each as `KIND:NAME`, so that nothing ends that the operator has not
-    seen. A token or a session cannot end SSH keys or API tokens.
+    seen. With an API token, this cannot end SSH keys, API tokens or hosts.
     """
 
     person: ids.Text
@@ -44,8 +44,9 @@ class EndAccessAnswer(Reply, frozen=True, tag="end-access-answer"):
     """`access` was chosen to end, and `ended` is the part that has, which is empty in a dry run.
 
     `unrecorded` are names that are revoked too, in case the CA has lost their records. `similar`
-    was not chosen, `forbidden` is beyond the caller's rights, and `servers` are hosts and services,
-    which never end here. `kept` matched `keep`. `allowed_kinds` are those that the caller may end.
+    was not chosen, `forbidden` is beyond the caller's rights, and `servers` are the hosts and
+    services that stay, as all do that the person does not own. `kept` matched `keep`.
+    `allowed_kinds` are those that the caller may end.
     `sessions` of the dashboard may outlast the rest; the revocation report lists those that do.
 
     `unmatched` names found nothing. `may_sign_in` says that no block is known to cover the person;

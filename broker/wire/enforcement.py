@@ -66,7 +66,7 @@ class Access(Body, frozen=True):
     """Something that gives access, and the arguments of the `certmesh` command that ends it.
 
     If `host` is set, the command must run there. `person` is its owner, if it has one, and `match`
-    says why it is listed.
+    says why it is listed. `part_of` is the owned host with which a service ends.
     """
 
     what: ids.Text
@@ -76,6 +76,7 @@ class Access(Body, frozen=True):
     kind: AccessKind | None = None
     person: ids.Text = ""
     match: Match = "similar"
+    part_of: ids.Text = ""
 
     def __post_init__(self) -> None:
         """Derive the kind, which a primary that runs 0.4.0 does not send."""

@@ -7,9 +7,9 @@ from broker.wire.ids import Hex, Text
 class OwnerSet(JournalRecord, frozen=True, tag="access.owner_set"):
     """A credential was given an owner, or none if `person` is empty. The last writer wins.
 
-    `credential_id` is a guest's ID, an SSH key's hash or a token's ID, so a renewal keeps the owner
-    and a later credential with the same name does not. `what` and `name` are for the audit log.
-    `is_unconfirmed` means that a token or session chose the owner of an existing device.
+    `credential_id` is an SSH key's hash or the ID of a guest, token or member, so a renewal keeps
+    the owner and a later credential with the same name does not. `what` and `name` are for the
+    audit log. `is_unconfirmed` means that a token or session chose the owner of an existing one.
     """
 
     credential_id: Hex

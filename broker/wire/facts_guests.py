@@ -105,3 +105,10 @@ class GuestCertificateObserved(JournalRecord, frozen=True, tag="guest.served"):
     issuer_key_id: Hex = ""
     subject: Text = ""
     was_own: bool = False
+
+
+class ServiceRenewalRequested(JournalRecord, frozen=True, tag="service.renewal_requested"):
+    """An operator asked a host to renew a service. Only the audit log uses this."""
+
+    host: Host
+    label: Host

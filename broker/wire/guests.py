@@ -193,6 +193,12 @@ class IssueGuestCertificate(APIRequest["GuestCertificateIssued"], frozen=True, t
     file_format: FileFormat = ""
 
 
+class CheckGuestIssue(Request, frozen=True, tag="check-certify-guest"):
+    """Fail as `request` would, and change nothing."""
+
+    request: IssueGuestCertificate
+
+
 @with_schema_name("GuestIssued")
 class GuestCertificateIssued(Reply, frozen=True, tag="guest-issued"):
     """A certificate issued to a guest. `is_new` is true if this request created the guest.

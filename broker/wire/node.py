@@ -330,6 +330,8 @@ class StatusView(Reply, frozen=True, tag="status-view"):
     """The kinds of alert targets that this host holds in order to report the CA's failure."""
     older_key_holders: tuple[ids.Host, ...] | None = None
     """Those that are known to run release 0.5.0 or earlier. Null if this node does."""
+    features: tuple[ids.Text, ...] = ()
+    """Those of `ssh` and `sign-in` that the mesh is known to use."""
 
 
 class GetStatus(Request, frozen=True, tag="get-status"):

@@ -8,7 +8,7 @@ from broker.wire import ids, signed_statements
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.backup_copies import CopyOffer, CopyReport
 from broker.wire.base import Ack, Body, Reply, Request, with_schema_name
-from broker.wire.deployments import DeploymentExchange
+from broker.wire.deployments import DeploymentExchange, ServiceRenewals
 from broker.wire.node import UNREACHABLE_KEY_HOLDERS_MAX, MemberListEntry, NodeEndpoint
 from broker.wire.policy import Fraction
 from broker.wire.replacement import ReplacementStep
@@ -394,7 +394,8 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     is the responder's, as in `RecordHeartbeat`. `renew_serial` asks a timer member to renew that
     certificate, in place of a push renewal. `wants_bundle` asks the caller to report its bundle,
     which may list revocations that the primary has lost. If the active primary sends no
-    `target_offer`, the caller deletes the alert targets that it was lent.
+    `target_offer`, the caller deletes the alert targets that it was lent. `renew_services` are
+    repeated until the caller has answered them.
     """
 
     valid: bool
@@ -415,6 +416,7 @@ class HeartbeatAnswer(Reply, frozen=True, tag="heartbeat-answer"):
     deployments: DeploymentExchange | None = None
     copy_offer: CopyOffer | None = None
     target_offer: TargetOffer | None = None
+    renew_services: ServiceRenewals = ()
 
 
 class GetHeartbeatPlan(Request, frozen=True, tag="prepare-heartbeat"):

@@ -37,6 +37,7 @@ from broker.wire import (
     inventory,
     login,
     node,
+    phone_link,
     policy,
     remote_workers,
     reporters,
@@ -235,6 +236,11 @@ ANSWERS: dict[str, Shape] = {
     "ledger-migrate": (cross_sign_and_migrate.LedgerMigrationResult, {}),
     "guest-sign": GUEST_CERTIFICATE,
     "guest-make": GUEST_CERTIFICATE,
+    "guest-link": (
+        None,
+        dict.fromkeys(("device", "url", "password"), str)
+        | {"expires_at": UnixSeconds, "roots": list[phone_link.LinkedRoot]},
+    ),
     "guest-invite": (acme.GuestEABCredentials, {"directory": str}),
     "guest-list": (None, {"guests": list[guests.GuestListEntry]}),
     "guest-show": GUEST,

@@ -24,6 +24,10 @@ PAGES = (
     *("/", "/certificates", "/guests", "/processes", "/approvals", "/continuity"),
     *(
         "/deployments",
+        "/deployments/postfix@mail",
+        "/people",
+        "/people/ann",
+        "/phone",
         "/members",
         "/ssh",
         "/alerts",

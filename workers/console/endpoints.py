@@ -13,6 +13,7 @@ def build_route(endpoint: api.Endpoint) -> Route:
             "operator": request.caller.operator,
             "own_guests_only": request.caller.lacks_admin_scope,
             "by_token_or_session": request.caller.is_token_or_session,
+            "by_page": False,
         }
         return endpoint.build_request(request.parameters, request.body, caller)
 

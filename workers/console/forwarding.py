@@ -24,6 +24,7 @@ from broker.wire.node import GetNode, NodeEndpoint, NodeView
 from broker.wire.reasons import Reason
 from broker.wire.remote_workers import ListRemoteWorkers
 from broker.wire.rollover import GetRollover
+from broker.wire.service_page import GetService
 from broker.wire.ssh import ListSSHCertificates
 from workers.console.unreplicated import ChangeWatcher
 from workers.shared.httpserver.routes import BrokerRequester
@@ -34,7 +35,14 @@ RETRY_DELAY_S = 0.1
 REPLICATION_WAIT_MS = 2_000
 REPLICATION_POLL_S = 0.01
 
-PRIMARY_READS = (GetGuest, GetRollover, ListPeople, ListRemoteWorkers, ListSSHCertificates)
+PRIMARY_READS = (
+    GetGuest,
+    GetRollover,
+    GetService,
+    ListPeople,
+    ListRemoteWorkers,
+    ListSSHCertificates,
+)
 """Reads whose reply includes state that is only in the primary's memory.
 
 A standby answers them itself if it cannot reach the primary.

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import os
 import secrets
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError, UnavailableError
@@ -29,6 +29,7 @@ from workers.console.journal_event_stream import EventStreamHandler
 from workers.console.login import build_login_routes
 from workers.console.login_link import LoginLinkHandler, OpenDashboard
 from workers.console.metrics import MetricsServer
+from workers.console.phone_links.routes import LoadLinks, build_link_routes
 from workers.console.routes import BROKER_ROUTES, build_local_node_routes
 from workers.console.service_grants import build_release_route
 from workers.console.sessions import SessionStore
@@ -46,6 +47,7 @@ from workers.shared.os_accounts import lookup_account
 
 if TYPE_CHECKING:
     from workers.console.https_dashboard import HTTPSDashboard
+    from workers.console.phone_links.server import PhoneLinks
     from workers.console.site.service import DashboardSite
 
 SESSION_REPORT_S = 2.0
@@ -78,7 +80,9 @@ class ConsoleService:
         self._sessions = SessionStore()
         self._https: HTTPSDashboard | None = None
         self._reporter: asyncio.Task[None] | None = None
-        table = RouteTable(build_admin_api_routes(settings, paths, self._open_dashboard))
+        self._links: PhoneLinks | None = None
+        routes = build_admin_api_routes(settings, paths, self._open_dashboard, self._load_links)
+        table = RouteTable(routes)
         self._api = table
         local = WarningDispatcher(table, self._broker, identify_unix_socket_caller, limits)
         self.server = HTTPServer(
@@ -131,7 +135,7 @@ class ConsoleService:
         remove_socket_file_if_same_inode(self._paths.api_socket, self._inode)
         if self._reporter is not None:
             self._reporter.cancel()
-        servers = (self.server, self._dashboard, self._https, self.metrics.server)
+        servers = (self.server, self._dashboard, self._https, self._links, self.metrics.server)
         await asyncio.gather(*(server.close() for server in servers if server is not None))
         self._broker.close()
 
@@ -141,8 +145,9 @@ class ConsoleService:
         def load_site() -> "DashboardSite":
             from workers.console.site.service import DashboardSite  # noqa: PLC0415 (lazy import)
 
+            api, changes = self._api.routes, self._broker.changes
             return DashboardSite(
-                sessions, self._settings, self._paths, self._api.routes, self._broker.changes
+                sessions, self._settings, self._paths, api, changes, self._load_links
             )
 
         return DashboardServer(address, self._broker, self._limits, self._api, load_site, name)
@@ -170,6 +175,13 @@ class ConsoleService:
                 return
             await asyncio.sleep(SESSION_REPORT_S)
 
+    def _load_links(self) -> "PhoneLinks":
+        if self._links is None:
+            from workers.console.phone_links.server import PhoneLinks  # noqa: PLC0415 (lazy import)
+
+            self._links = PhoneLinks(self._settings, self._paths, self._broker)
+        return self._links
+
     def _load_https_dashboard(self) -> "HTTPSDashboard":
         if self._https is None:
             from workers.console.https_dashboard import HTTPSDashboard  # noqa: PLC0415 (lazy import)
@@ -180,19 +192,22 @@ class ConsoleService:
         return self._https
 
 
-async def _raise_dashboard_unavailable(_body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
+def _raise_unavailable(*_arguments: object) -> NoReturn:
     raise UnavailableError("these routes are not part of a running console")
 
 
 def build_admin_api_routes(
-    settings: Settings, paths: Paths, open_dashboard: OpenDashboard = _raise_dashboard_unavailable
+    settings: Settings,
+    paths: Paths,
+    open_dashboard: OpenDashboard = _raise_unavailable,
+    load_links: LoadLinks = _raise_unavailable,
 ) -> tuple[Route, ...]:
     """Return all admin API routes, for both the socket and the dashboard port."""
     secret_source = IdempotentSecretGenerator(secrets.token_bytes(32))
     login_links = LoginLinkHandler(open_dashboard)
     routes = BROKER_ROUTES + TokenHandler(secret_source).routes() + login_links.routes()
     routes += EventStreamHandler(paths).routes() + build_login_routes(paths, settings.outbound)
-    routes += (build_release_route(paths),)
+    routes += (build_release_route(paths), *build_link_routes(load_links))
     local = build_local_node_routes(LocalNodeAPIHandler(settings, paths, secret_source))
     by_path = sorted(routes + local, key=lambda route: (route.path, route.method))
     return append_openapi_document_route((*by_path, *HealthHandler().routes()))

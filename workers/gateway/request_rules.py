@@ -11,17 +11,11 @@ from broker.wire.roster import AuthenticatedPeer, TrustBundleReply
 from workers.shared.certificates.pem import encode_crl_pem
 from workers.shared.httpserver.problem import to_retry_after_seconds
 from workers.shared.httpserver.routes import HTTPRequest, HTTPResponse
+from workers.shared.trust_page.headers import CRL_TYPE
 
 ACCEPTED = 202
 NOT_MODIFIED = 304
 OCTET_STREAM = "application/octet-stream"
-HTML_TYPE = "text/html; charset=utf-8"
-HTML_HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; img-src data:; "
-    "form-action 'none'; frame-ancestors 'none'; base-uri 'none'",
-    "Referrer-Policy": "no-referrer",
-}
-CRL_TYPE = "application/pkix-crl"
 PEM_TYPE = "application/x-pem-file"
 _VERSION_TAG = re.compile(r'(?:W/)?"([0-9]{1,15})\.([0-9]{1,15})"')
 

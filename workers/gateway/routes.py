@@ -24,6 +24,7 @@ from workers.gateway import request_rules
 from workers.gateway.replication import GOSSIP_BODY_BYTES, REPLICA_ROUTES, SIGNING_TIMEOUT_MS
 from workers.shared.httpserver import routes
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
+from workers.shared.trust_page.headers import CRL_TYPE, HTML_HEADERS, HTML_TYPE
 
 PEM_CHAIN = "application/pem-certificate-chain"
 BUNDLE_VERSION_QUERY = (
@@ -50,9 +51,7 @@ TEST_PAGE = b"""<!doctype html>
 async def _serve_trust_test_page(
     _request: routes.HTTPRequest, _broker: routes.BrokerRequester
 ) -> routes.HTTPResponse:
-    return routes.HTTPResponse(
-        TEST_PAGE, content_type=request_rules.HTML_TYPE, headers=request_rules.HTML_HEADERS
-    )
+    return routes.HTTPResponse(TEST_PAGE, content_type=HTML_TYPE, headers=HTML_HEADERS)
 
 
 def _build_join_request(request: routes.HTTPRequest) -> wire.JoinMeshRequest:
@@ -322,7 +321,7 @@ ENROLL_ROUTES = (
         summary="Download the latest CRL as DER.",
         reply=wire.CACertificatesAndCRLsReply,
         serve=_serve_der_crl,
-        media=request_rules.CRL_TYPE,
+        media=CRL_TYPE,
         statuses=(200, 304),
     ),
     routes.Route(

@@ -22,12 +22,14 @@ from broker.common.runtime.main import has_once_flag
 from broker.common.units import DAY_S
 from broker.wire import work as wire
 from broker.wire.base import Ack, Body, Reply
+from broker.wire.deployments import ServiceRenewals
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import IssueServiceCertificate, RenewServiceBody
 from broker.wire.mesh_api import RenewCertificateBody, ReportInstalledCertificateBody
 from broker.wire.node import Membership, NodeEndpoint
 from broker.wire.reasons import Reason
 from broker.wire.renewal import RenewalAnswer, RenewWithLease
+from broker.wire.service_page import ServiceRenewalsView, TakeServiceRenewals
 from broker.wire.ssh import CertifySSHHost, SSHHostCertificate, SSHHostKeyBody
 from broker.wire.ssh_trust import UNCHECKED
 from workers.renewal import outcomes
@@ -98,6 +100,7 @@ class LocalRenewalRunner(msgspec.Struct):
     services: ServiceCertManager | None = None
     is_monitor: Callable[[], bool] = lambda: True
     _reported: object = None
+    _asked_after_ms: int = -1
     _peers: "PeerSession | None" = None
     _ssh: "SSHHostMaintainer | None" = None
 
@@ -142,7 +145,17 @@ class LocalRenewalRunner(msgspec.Struct):
             self._request_service_certificate,
             lambda: self.ctx.node().renew_at,
             self._report_to_broker,
+            self._take_service_renewals,
         )
+
+    def _take_service_renewals(self) -> ServiceRenewals:
+        """The broker announces a request with an event, so a quiet node need not ask."""
+        woken_ms = self.ctx.woken_ms
+        if woken_ms == self._asked_after_ms:
+            return ()
+        renewals = self.ctx.ask(TakeServiceRenewals(), ServiceRenewalsView).renewals
+        self._asked_after_ms = woken_ms
+        return renewals
 
     def _report_to_broker(self, *, if_changed: bool = False) -> bool:
         current = self._read_report_inputs()

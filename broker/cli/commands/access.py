@@ -76,10 +76,10 @@ def _select(ctx: CLIContext, view: wire.OwnersView, person: str) -> wire.OwnersV
 )
 @pass_session
 def set_owner(ctx: CLIContext, *, name: str, person: str, none: bool, kind: str | None) -> None:
-    """Set the owner of a device, SSH user or API token.
+    """Set the owner of a device, SSH user, API token or host.
 
-    This grants nothing. `login revoke PERSON` ends all that PERSON owns. A dashboard grant has the
-    owner of the device with its name.
+    This grants nothing. `login revoke PERSON` ends all that PERSON owns, including a host's
+    services. A dashboard grant has the owner of the device with its name.
     """
     if bool(person) == none:
         raise click.UsageError("give either PERSON or --none")

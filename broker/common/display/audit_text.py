@@ -61,6 +61,7 @@ TEMPLATES: Mapping[str, str] = MappingProxyType(
         "certificate.renewed": "the certificate of {member} was renewed",
         "certificate.revoked": "certificate {serial} was revoked: {reason}",
         "certificate.served": "{member} reported its certificate status: {state}",
+        "service.renewal_requested": "{host} was asked to renew its service {label}",
         "certificate.renewal_requested": "a renewal of {member} was requested",
         "certificate.renewal_failed": "renewal of {member} failed: {detail}",
         "auth.failed": "{host} presented a certificate that was rejected: {code}",

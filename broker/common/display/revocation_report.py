@@ -5,11 +5,15 @@ from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
+from broker.common.display import theft_text
+from broker.common.display.formatting import short_id
+from broker.common.display.reporters import describe_known_secrets
 from broker.wire import enforcement as wire
 from broker.wire.end_access import EndAccessAnswer
 from broker.wire.problems import Problem, ProblemCode
 from broker.wire.renewal import CRL_REISSUE_BITS
 from broker.wire.revocation_checks import CheckingNodesView
+from broker.wire.roster import RevocationAnswer
 from broker.wire.ssh import SSHRevocationAnswer
 
 CommandFormat = Callable[[str], str]
@@ -96,6 +100,27 @@ def describe_ssh_omission(answer: SSHRevocationAnswer, label: str) -> Problem | 
         why = answer.obstacle or "the list of labels is full"
         text = f"only the keys that the CA has a record of are revoked: {why}"
         return Problem(ProblemCode.SSH_LABEL_NOT_REVOKED, text, label)
+    return None
+
+
+def describe_open_invite(answer: RevocationAnswer, command: CommandFormat = _PLAIN) -> Problem:
+    text = (
+        f"the reusable invite that enrolled {answer.host} is still valid, and may be on its disk; "
+        "if the disk is not in safe hands: "
+        + command(f"invite revoke {short_id(answer.open_invite_id)}")
+    )
+    return Problem(ProblemCode.INVITE_STILL_VALID, text, answer.host)
+
+
+def describe_host_remnant(answer: RevocationAnswer) -> Problem | None:
+    """Return the worst of what a revoked host may still have on its disk."""
+    if answer.ca_key != "none":
+        text = theft_text.describe_custody(answer.host, answer.ca_key)
+        return Problem(ProblemCode.CA_KEY_EXPOSED, text, answer.host)
+    if answer.open_invite_id:
+        return describe_open_invite(answer)
+    if text := describe_known_secrets(answer.host, answer.alert_secrets):
+        return Problem(ProblemCode.NOTIFY_SECRET_KNOWN, text, answer.host)
     return None
 
 

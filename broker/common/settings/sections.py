@@ -50,7 +50,8 @@ class ListenSettings(validation.SettingsSection, frozen=True):
     secrets. `workers` accepts remote renewal workers (ZeroMQ with CURVE). `acme` serves ACME
     clients and also accepts TLS 1.2. `http` serves the public trust page and CRLs. `check`
     answers a reverse proxy's revocation checks over plain HTTP.
-    `dashboard_https` serves the dashboard to people with a client certificate.
+    `dashboard_https` serves the dashboard to people with a client certificate. `link_port` is open
+    only while a link takes a certificate to a phone, and may be 0 for any free port.
     """
 
     enroll: str = "[::]:7642"
@@ -64,6 +65,7 @@ class ListenSettings(validation.SettingsSection, frozen=True):
     http: str = ""
     check: str = ""
     dashboard_https: str = ""
+    link_port: Annotated[int, Meta(ge=0, le=65_535)] = 7650
 
 
 class CASettings(validation.SettingsSection, frozen=True):

@@ -80,6 +80,7 @@ JOURNAL_ONLY: frozenset[type] = frozenset(
         facts.BackupRestored,
         facts.MeshDestroyed,
         facts.MemberDutiesChanged,
+        facts.ServiceRenewalRequested,
         facts.JournalHeadMismatchDetected,
     }
 )

@@ -27,8 +27,16 @@ from broker.wire.audit import AuditLogEntry, AuditView, ListAudit, VerifyAudit
 from broker.wire.authority import GetCAInfo
 from broker.wire.backup import ListBackups
 from broker.wire.base import Ack, Reply, Request
+from broker.wire.checklist import ChecklistView, FirstStep, GetChecklist
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
-from broker.wire.enforcement import EnforcementReport, GetRevocationReport, Reach, RevocationReport
+from broker.wire.enforcement import (
+    AccessView,
+    EnforcementReport,
+    GetRevocationReport,
+    ListAccess,
+    Reach,
+    RevocationReport,
+)
 from broker.wire.enrollment import (
     CACertificatesAndCRLsReply,
     CreateInvite,
@@ -63,6 +71,7 @@ from broker.wire.node import GetStatus, ListWorkers, MemberListEntry, StatusView
 from broker.wire.notifications import ListNotifications, NotificationsView, SendTestNotification
 from broker.wire.policy import GetPolicy, Policy, PolicyView, PolicyViolationEntry, SetPolicy
 from broker.wire.renewal import HookTestReply, StartHookTest
+from broker.wire.replacement import ReplacementStep
 from broker.wire.roster import (
     GetMember,
     GetRevocationPropagation,
@@ -72,6 +81,7 @@ from broker.wire.roster import (
     RevocationAnswer,
     RevokeMember,
 )
+from broker.wire.service_page import GetService, ServiceAlert, ServiceView, SiteProtection
 from broker.wire.ssh import ListSSHCertificates, SSHCertificateEntry, SSHCertificatesView
 from broker.wire.tokens import ListTokens, TokensView
 from broker.wire.watchdog import PendingProcessRestart, RestartProcess
@@ -95,7 +105,8 @@ from tests.support.pages.sample_views import make_audit_row, make_member_id
 HOURS = 3600
 PAST_ROWS = 1828
 OWNED = (
-    OwnedAccess(AccessKind.DEVICE, "phone", "ann"),
+    OwnedAccess(AccessKind.DEVICE, "phone", "ann", expires_at=UnixSeconds(NOW + 12 * DAY_S)),
+    OwnedAccess(AccessKind.HOST, "laptop", "ann"),
     OwnedAccess(AccessKind.SSH_USER, "ann", "ann", "roles: admins"),
     OwnedAccess(AccessKind.DEVICE, "tablet"),
 )
@@ -200,6 +211,7 @@ class SampleMesh:
     ssh: tuple[SSHCertificateEntry, ...] = field(default_factory=views.make_ssh_certificates)
     alerts: NotificationsView = field(default_factory=views.make_alerts)
     is_open: bool = True
+    checklist: dict[FirstStep, bool] = field(default_factory=dict)
     restarts: list[PendingProcessRestart] = field(default_factory=list)
     policy: Policy = views.POLICY
     holders: tuple[StandbyListEntry, ...] = (sample_primary_entry(), standby("nas"))
@@ -215,6 +227,9 @@ class SampleMesh:
             ListGuests: lambda _request: GuestsView(GUESTS, len(GUESTS)),
             ListOwners: lambda _request: OwnersView(OWNED, len(OWNED)),
             GetRevocationReport: lambda _request: RevocationReport(ENFORCEMENT),
+            ListAccess: lambda _request: AccessView(()),
+            GetChecklist: lambda _request: ChecklistView(self.checklist),
+            GetService: self._get_service,
             ListPeople: lambda _request: PeopleView(None, (), ()),
             GetGuest: lambda _request: self.guest_view,
             ListCertificates: self._list_certificates,
@@ -275,6 +290,7 @@ class SampleMesh:
             member_count=len(active),
             survives_until=expiry,
             own=self.members[0],
+            features=("ssh",),
             standbys=self.holders,
             takeover=with_succession(TakeoverOutlook("automatic"), *self.holders),
             outage=sample_outage_view(weakest="pi-4", survives_until=expiry),
@@ -295,6 +311,13 @@ class SampleMesh:
         page = later[: request.limit]
         next_after = page[-1] if later != page else ""
         return DeploymentsView(tuple(e for e in entries if e.host in page), next_after)
+
+    def _get_service(self, request: GetService) -> ServiceView:
+        entry = next(e for e in self.services if (e.host, e.name) == (request.host, request.label))
+        line = ReplacementStep("host", f"certmesh cert add {entry.name} --to {entry.place}")
+        site = SiteProtection("mail.home.internal:25", "verified", "refuses revoked clients")
+        alert = ServiceAlert(UnixSeconds(NOW - DAY_S), "its reload failed", is_fault=True)
+        return ServiceView(entry, line, (site,), (alert,))
 
     def _list_members(self, request: ListMembers) -> MembersView:
         active = [one for one in self.members if one.state != "revoked"]

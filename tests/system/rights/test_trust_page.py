@@ -47,7 +47,7 @@ from tests.system.rights.permission_checks import (
 from tests.system.rights.permission_tables import load_documented_permission_tables
 from tests.system.rights.sample_requests import format_route_label
 from workers.gateway.trust_page import server
-from workers.gateway.trust_page.content import TrustPageContent, TrustPageInputs
+from workers.shared.trust_page.content import TrustPageContent, TrustPageInputs
 
 ANY_PORT = "127.0.0.1:0"
 

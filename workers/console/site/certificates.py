@@ -1,4 +1,4 @@
-"""The certificate inventory with its simulated CA outage, revocation, and the member page."""
+"""The certificate inventory with its simulated CA outage, and the revocation of a certificate."""
 
 from collections.abc import Callable
 from typing import cast
@@ -7,19 +7,15 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from broker.common.display import vocabulary
-from broker.common.display.reporters import describe_known_secrets
-from broker.common.errors import MalformedMessageError
 from broker.wire import roster as wire
 from broker.wire.authority import CAInfoView, GetCAInfo
-from broker.wire.base import Body
-from broker.wire.deployments import DeploymentsView, ListDeployments
+from broker.wire.deployments import ListDeployments
 from broker.wire.guests import (
     GetGuestCertificateChain,
     GuestCertificateChain,
     GuestsView,
     ListGuests,
 )
-from broker.wire.ids import Text
 from broker.wire.inventory import (
     CertificateListEntry,
     CertificateRevocation,
@@ -152,47 +148,6 @@ DOWNLOAD_ROUTE = Route(
 )
 
 
-async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    view = await broker.ask(wire.GetMember(host=request.parameters["host"]), wire.MemberView)
-    is_revoked = view.member.state == "revoked"
-    revocation_status = (
-        await broker.ask(wire.GetRevocationPropagation(view.member.host), wire.RevocationAnswer)
-        if is_revoked
-        else None
-    )
-    listed = (
-        DeploymentsView(())
-        if is_revoked
-        else await broker.ask(ListDeployments(view.member.host), DeploymentsView)
-    )
-    return {
-        "member": view.member,
-        "certificates": view.certificates,
-        "reach": revocation_status,
-        "ca_key": view.ca_key,
-        "known_secrets": describe_known_secrets(view.member.host, view.alert_secrets),
-        "invite_pattern": view.invite_pattern,
-        "deployments": listed.deployments,
-        "entered": request.body.names if isinstance(request.body, MemberNamesForm) else (),
-        "added": (),
-    }
-
-
-class MemberNamesForm(Body, frozen=True):
-    """The form that adds DNS names or IP addresses to a member's certificate."""
-
-    names: tuple[Text, ...] = ()
-
-
-async def _add_member_names(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    names = request.get_typed_body(MemberNamesForm).names
-    if not names:
-        raise MalformedMessageError("no name was entered", hint="enter a DNS name or IP address")
-    change = wire.ChangeMemberSANs(request.parameters["host"], names, (), request.caller.operator)
-    await broker.ask(validate_request(change), wire.MemberView)
-    return {**await _build_member_page_context(request, broker), "entered": (), "added": names}
-
-
 CERTIFICATES = DashboardPageSpec(
     path="/certificates",
     title="Certificates",
@@ -217,13 +172,4 @@ REVOKE_CERTIFICATE = DashboardPageSpec(
     template="revoke.html",
     compose=_preview_revocation,
     scope="admin",
-)
-MEMBER = DashboardPageSpec(
-    path="/members/{host}",
-    title="Host",
-    template="member.html",
-    compose=_build_member_page_context,
-)
-ADD_MEMBER_NAME = replace(
-    MEMBER, compose=_add_member_names, scope="admin", form=MemberNamesForm, retry=MEMBER
 )

@@ -85,8 +85,8 @@ FORMS = (
     ),
     (get_endpoint(RequestMemberRenewal), "/members/{host}/renew", "/members/{host}"),
     (get_endpoint(SendTestNotification, target=""), "/alerts/test", "/alerts"),
-    (get_endpoint(BlockPerson), "/people/{name}/block", "/people?report=person&name={name}"),
-    (get_endpoint(UnblockPerson), "/people/{name}/unblock", "/people"),
+    (get_endpoint(BlockPerson), "/people/{name}/block", "/sign-in?report=person&name={name}"),
+    (get_endpoint(UnblockPerson), "/people/{name}/unblock", "/sign-in"),
     (
         get_endpoint(RevokeGuest),
         "/guests/{name}/revoke",
@@ -137,10 +137,15 @@ def _redirect_to_revoked(reply: CertificateRevocation, _request: HTTPRequest) ->
 def adapt_api_route_for_form(
     api: Route, path: str, redirect_to: str, decode: DecodeBody = decode_form
 ) -> Route:
-    """Return a copy of an API route that accepts a form and redirects to `redirect_to`."""
+    """Return a copy of an API route that accepts a form and redirects to `redirect_to`.
+
+    A form on the overview says so in its query, and returns there.
+    """
 
     def redirect_after_submit(_reply: Any, request: HTTPRequest) -> HTTPResponse:
         parameters = {name: quote(value, safe="") for name, value in request.parameters.items()}
+        if request.query.get("from") == "overview":
+            return make_redirect_response("/")
         return make_redirect_response(redirect_to.format(**parameters))
 
     return replace(api, method="POST", path=path, decode=decode, render=redirect_after_submit)

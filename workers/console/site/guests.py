@@ -1,34 +1,32 @@
-"""The list of devices, and the page of one device or service."""
+"""The list of devices, and the page of one device, or of a service that no host reports."""
+
+from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from broker.common.errors import MeshError
-from broker.wire.access import AccessKind, ListOwners, OwnerChange, OwnersView, Person, SetOwner
-from broker.wire.base import Body
-from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
+from broker.wire.access import AccessKind
+from broker.wire.deployments import DeploymentsView, ListDeployments
 from broker.wire.guests import (
     PROBE_PROBLEMS,
     GetGuest,
+    GuestListEntry,
     GuestsView,
     GuestView,
     ListGuests,
     get_service_name,
 )
+from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
 from workers.console.site.page_spec import Content, DashboardPageSpec
+from workers.console.site.render import make_redirect_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
+    HTTPResponse,
     StrQueryParameter,
     validate_request,
 )
 
 PAGES_MAX = 5
-
-
-class OwnerForm(Body, frozen=True):
-    """The form that gives a device an owner."""
-
-    person: Person
 
 
 async def fetch_guests(broker: BrokerRequester, first: ListGuests) -> GuestsView:
@@ -53,51 +51,35 @@ async def _build_guests_page_context(request: HTTPRequest, broker: BrokerRequest
     }
 
 
-async def _build_guest_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
+async def _build_guest_page_context(
+    request: HTTPRequest, broker: BrokerRequester
+) -> Content | HTTPResponse:
     view = await broker.ask(validate_request(GetGuest(request.parameters["name"])), GuestView)
+    guest, owner = view.guest, None
+    if guest.state == "active" and not guest.host:
+        owner = await find_owner(request, broker, AccessKind.DEVICE, guest.label)
+    elif guest.state == "active" and await _is_reported(guest, broker):
+        name = quote(f"{get_service_name(guest.label)}@{guest.host}")
+        return make_redirect_response(f"/deployments/{name}")
     return {
         "view": view,
-        "guest": view.guest,
-        "deployment": await _find_deployment(view, broker),
-        "person": None if request.caller.lacks_admin_scope else await _find_owner(view, broker),
-        "entered": request.body.person if isinstance(request.body, OwnerForm) else "",
-        "section": "/deployments" if view.guest.host else "/guests",
+        "guest": guest,
+        "person": owner,
+        "entered": get_entered_owner(request),
+        "section": "/deployments" if guest.host else "/guests",
         "probe_problems": PROBE_PROBLEMS,
     }
 
 
-async def _find_owner(view: GuestView, broker: BrokerRequester) -> str | None:
-    """Return an active device's owner, "" if it has none, or None if that is not known."""
-    if view.guest.host or view.guest.state != "active":
-        return None
-    try:
-        listed = await broker.ask(ListOwners(view.guest.label), OwnersView)
-    except MeshError:  # the rest of the page is still useful
-        return None
-    owners = {one.name: one.person for one in listed.access if one.kind is AccessKind.DEVICE}
-    return owners.get(view.guest.label, "")
-
-
-async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    change = SetOwner(
-        AccessKind.DEVICE,
-        request.parameters["name"],
-        request.get_typed_body(OwnerForm).person,
-        request.caller.operator,
-        by_token_or_session=request.caller.is_token_or_session,
-    )
-    await broker.ask(validate_request(change), OwnerChange)
+async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> Content | HTTPResponse:
+    await set_owner(request, broker, AccessKind.DEVICE, request.parameters["name"])
     return await _build_guest_page_context(request, broker)
 
 
-async def _find_deployment(view: GuestView, broker: BrokerRequester) -> Deployment | None:
-    """Return the deployment of a guest that is a member's service."""
-    guest = view.guest
-    if not guest.host or guest.state != "active":
-        return None
-    listed = await broker.ask(ListDeployments(guest.host), DeploymentsView)
-    services = (entry for entry in listed.deployments if entry.kind == "service")
-    return next((entry for entry in services if entry.name == get_service_name(guest.label)), None)
+async def _is_reported(service: GuestListEntry, broker: BrokerRequester) -> bool:
+    listed = await broker.ask(ListDeployments(service.host), DeploymentsView)
+    key = ("service", get_service_name(service.label))
+    return any((entry.kind, entry.name) == key for entry in listed.deployments)
 
 
 GUESTS = DashboardPageSpec(

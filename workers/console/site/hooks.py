@@ -2,12 +2,22 @@
 
 import asyncio
 
+from broker.common.errors import MeshError
 from broker.common.runtime.paths import Paths
 from workers.console.composite_handlers import load_hooks, read_recent_hook_runs
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
 
 RUNS_SHOWN = 40
+
+
+def has_hooks(paths: Paths) -> bool:
+    """Return whether the page has something to show, which includes settings that do not load."""
+    try:
+        configured = load_hooks(paths)
+    except MeshError:
+        return True
+    return bool(configured.hooks or configured.idle)
 
 
 def build_hooks_page_spec(paths: Paths) -> DashboardPageSpec:
@@ -26,4 +36,5 @@ def build_hooks_page_spec(paths: Paths) -> DashboardPageSpec:
         compose=build_page_context,
         scope="admin",
         roster=False,
+        feature="hooks",
     )

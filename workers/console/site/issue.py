@@ -68,6 +68,7 @@ async def _build_issue_page_context(request: HTTPRequest, _broker: BrokerRequest
     else:
         form = IssueForm(
             label=request.query.get("label", ""),
+            person=request.query.get("person", ""),
             use="client" if request.query.get("use") == "client" else "server",
             key_type=_find_nearest_key_type(request.query.get("key_type", "")),
             format="p12" if request.query.get("format") == "p12" else "pem",
@@ -222,6 +223,7 @@ ISSUE = DashboardPageSpec(
     query=(
         StrQueryParameter(name="way", summary="Which form to show.", choices=tuple(WAYS)),
         StrQueryParameter(name="label", summary="The device to fill in."),
+        StrQueryParameter(name="person", summary="The owner to fill in."),
         StrQueryParameter(name="use", summary="The use to select."),
         StrQueryParameter(name="key_type", summary="The key type to select the nearest of."),
         StrQueryParameter(name="format", summary="The file format to select the nearest of."),

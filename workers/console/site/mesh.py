@@ -11,17 +11,28 @@ from broker.common.display.health import collect_health_problems
 from broker.common.display.vocabulary import Tone
 from broker.common.runtime.log_events import ERROR_EVENTS, WARNING_EVENTS
 from broker.common.units import DAY_S, UnixSeconds
+from broker.wire.approval import (
+    WITHIN_POLICY_NOTE,
+    ApprovalListView,
+    JoinApprovalRequest,
+    ListApprovals,
+)
 from broker.wire.audit import AuditLogEntry, AuditView, ListAudit
+from broker.wire.base import Ack
+from broker.wire.checklist import ChecklistView, DismissChecklist, GetChecklist
 from broker.wire.deployments import ListDeployments
 from broker.wire.node import GetStatus, MemberListEntry, StatusView
+from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.site import upcoming
 from workers.console.site.deployments import fetch_services
 from workers.console.site.headline import build_status_headline
-from workers.console.site.page_spec import Content, DashboardPageSpec
-from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest
+from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm
+from workers.console.site.render import make_redirect_response
+from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPResponse
 
 MEMBERS_SHOWN = 500
 EVENTS_SHOWN = 6
+REQUESTS_SHOWN = 3
 EVENTS_READ = 200
 """Audit entries read to fill the event feed.
 
@@ -48,7 +59,7 @@ class EventFeedEntry(msgspec.Struct, frozen=True):
 def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
     """Return the dashboard's overview page. `tick_ms` is the `failover.tick` setting."""
 
-    async def build_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
+    async def build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
         status = await broker.ask(GetStatus(limit=MEMBERS_SHOWN), StatusView)
         rows = (await broker.ask(ListAudit(limit=EVENTS_READ), AuditView)).rows
         events = build_event_feed_entries(rows, status.members)
@@ -61,6 +72,9 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
             "services": await fetch_services(broker, status, ListDeployments()),
             "host_states": states if states.total() == status.member_count else {},
             "problems": problems,
+            "waiting": await _list_waiting(request, broker) if status.approvals_pending else (),
+            "nothing_odd": WITHIN_POLICY_NOTE,
+            "checklist": (await broker.ask(GetChecklist(), ChecklistView)).steps,
             "concerns": [problem.text for problem in problems],
             "renewals": await upcoming.list_manual_renewals(broker) if has_roster else (),
             "soon": status.now + upcoming.SOON_S,
@@ -70,6 +84,30 @@ def build_overview_page_spec(tick_ms: int) -> DashboardPageSpec:
     return DashboardPageSpec(
         path="/", title="Overview", template="mesh.html", compose=build_page_context, roster=False
     )
+
+
+async def _list_waiting(request: HTTPRequest, broker: BrokerRequester) -> list[JoinApprovalRequest]:
+    """Return the first requests that this session may decide. The approvals page has them all."""
+    assert isinstance(request.caller, SessionCaller)
+    if not has_scope(request.caller.session.scopes, "approve"):
+        return []
+    approvals = (await broker.ask(ListApprovals(), ApprovalListView)).approvals
+    return [one for one in approvals if one.state == "pending"][:REQUESTS_SHOWN]
+
+
+async def _dismiss_checklist(_request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    await broker.ask(DismissChecklist(), Ack)
+    return make_redirect_response("/")
+
+
+DISMISS_CHECKLIST = DashboardPageSpec(
+    path="/",
+    title="Overview",
+    template="mesh.html",
+    compose=_dismiss_checklist,
+    scope="admin",
+    form=EmptyForm,
+)
 
 
 def build_event_feed_entries(

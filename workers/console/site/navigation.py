@@ -8,10 +8,10 @@ from workers.console.site.page_spec import DashboardPageSpec
 TABS = {
     "Overview": ("/",),
     "Services": ("/deployments",),
-    "Hosts": ("/members", "/invites", "/continuity"),
-    "Devices and people": ("/guests", "/access", "/people", "/ssh", "/trust"),
+    "Hosts": ("/members", "/invites", "/continuity", "/ssh"),
+    "People and devices": ("/people", "/guests"),
     "Activity": ("/audit", "/approvals", "/alerts", "/certificates"),
-    "Settings": ("/settings", "/processes", "/hooks"),
+    "Settings": ("/settings", "/trust", "/sign-in", "/processes", "/hooks"),
 }
 
 

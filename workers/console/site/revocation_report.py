@@ -16,6 +16,7 @@ VERIFIERS = {
     "invite": ("key_holders",),
     "invited": ("key_holders", "nodes", "proxies"),
     "person": ("proxies", "ssh", "key_holders"),
+    "owner": ("proxies", "ssh", "key_holders", "nodes"),
 }
 """The parts of `EnforcementReport` that apply, by the value of `report`."""
 

@@ -1,9 +1,10 @@
 """The dashboard's route table: pages, forms, login and logout.
 
 A page is a few broker requests and a template. Most forms are API routes that redirect back to
-their page. The one action that a session may take and an API token may not is adding a standby.
+their page. Only a session, and no API token, can use the forms that are pages of their own.
 """
 
+import asyncio
 import os
 from collections.abc import Mapping, Sequence
 
@@ -20,11 +21,14 @@ from broker.common.settings.sections import Settings
 from broker.wire.node import GetStatus, NodeEndpoint, StatusView
 from workers.console.dashboard_auth import SessionCaller, has_scope
 from workers.console.login_link import LOGIN_PATH
+from workers.console.phone_links.routes import LoadLinks
 from workers.console.sessions import SESSION_TTL_MS, SessionStore
 from workers.console.site import (
-    access,
     certificates,
+    end_access,
+    host,
     navigation,
+    people,
     processes,
     render,
     revocation_report,
@@ -37,15 +41,17 @@ from workers.console.site.deployments import DEPLOYMENTS
 from workers.console.site.failover import ADD_STANDBY, FAILOVER_PAGE
 from workers.console.site.forms import build_form_routes, decode_form
 from workers.console.site.guests import GUEST, GUESTS, SET_OWNER
-from workers.console.site.hooks import build_hooks_page_spec
+from workers.console.site.hooks import build_hooks_page_spec, has_hooks
 from workers.console.site.hosts import HOSTS
 from workers.console.site.issue import ISSUE, ISSUED
-from workers.console.site.mesh import build_overview_page_spec
+from workers.console.site.mesh import DISMISS_CHECKLIST, build_overview_page_spec
 from workers.console.site.page_spec import Content, DashboardPageSpec, NonJSONReplyPlaceholder
-from workers.console.site.people import PEOPLE
+from workers.console.site.phone import build_phone_page_specs
 from workers.console.site.policy import POLICY, build_apply_policy_route
 from workers.console.site.process_history import ProcessLivenessHistory
+from workers.console.site.service_page import RENEW_SERVICE, SERVICE
 from workers.console.site.settings import INVITES, SETTINGS, build_create_invite_route
+from workers.console.site.sign_in import SIGN_IN
 from workers.console.site.ssh import SSH
 from workers.console.site.trust import build_root_cert_download_routes, build_trust_page_spec
 from workers.console.unreplicated import ChangeWatcher
@@ -82,6 +88,7 @@ class DashboardSite:
         paths: The node's paths, for its settings and logs.
         api: The API routes that the forms reuse.
         changes: Knows of a change that no standby has stored.
+        load_links: Returns the links for phones.
     """
 
     def __init__(
@@ -91,10 +98,11 @@ class DashboardSite:
         paths: Paths,
         api: Sequence[Route],
         changes: ChangeWatcher,
+        load_links: LoadLinks,
     ) -> None:
         self.sessions = sessions
         self._tick_ms = settings.failover.tick.ms
-        self._api = api
+        self._api, self._paths = api, paths
         self._changes = changes
         self._shell = detect_shell(paths.home, os.geteuid())
         self._renderer = render.TemplateRenderer()
@@ -103,13 +111,19 @@ class DashboardSite:
         self._pages = (
             build_overview_page_spec(self._tick_ms),
             certificates.CERTIFICATES,
+            DISMISS_CHECKLIST,
             DEPLOYMENTS,
+            SERVICE,
+            RENEW_SERVICE,
             HOSTS,
             GUESTS,
-            access.ACCESS,
-            access.END_ACCESS,
-            access.ACCESS_ENDED,
-            PEOPLE,
+            people.PEOPLE,
+            people.PERSON,
+            people.FORMER_ACCESS,
+            *build_phone_page_specs(load_links),
+            end_access.END_ACCESS,
+            end_access.ACCESS_ENDED,
+            SIGN_IN,
             SSH,
             APPROVALS,
             ALERTS,
@@ -118,8 +132,9 @@ class DashboardSite:
             build_hooks_page_spec(paths),
             self._audit.build_page_spec(),
             SETTINGS,
-            certificates.MEMBER,
-            certificates.ADD_MEMBER_NAME,
+            host.MEMBER,
+            host.ADD_MEMBER_NAME,
+            host.SET_OWNER,
             GUEST,
             SET_OWNER,
             INVITES,
@@ -182,7 +197,8 @@ class DashboardSite:
                     "dashboard pages require a browser session, not an API token"
                 )
             status = await broker.ask(GetStatus(limit=1), StatusView)
-            shared = self._build_shared_context(spec, request.caller, status)
+            features = await self._list_features(request.caller, status)
+            shared = self._build_shared_context(spec, request.caller, status, features)
             if spec.roster and not shared["knows_mesh"]:
                 return self._renderer.render("elsewhere.html", shared)
             try:
@@ -190,10 +206,14 @@ class DashboardSite:
             except MeshError as error:
                 if spec.retry is None:
                     raise
-                content = {**shared, **await spec.retry.compose(request, broker), "error": error}
+                if isinstance(again := await spec.retry.compose(request, broker), HTTPResponse):
+                    raise
+                content = {**shared, **again, "error": error}
                 return self._renderer.render(
                     spec.retry.template, content, to_http_error(error).status
                 )
+            if isinstance(content, HTTPResponse):
+                return content
             if has_scope(request.caller.session.scopes, "read"):
                 content = {**content, "report": await revocation_report.fetch(request, broker)}
             warning = await self._changes.recheck()
@@ -207,17 +227,28 @@ class DashboardSite:
             return route
         return replace(route, method="POST", body=spec.form, decode=decode_form)
 
+    async def _list_features(self, caller: SessionCaller, status: StatusView) -> set[str]:
+        """Return the values of `DashboardPageSpec.feature` whose pages this caller needs."""
+        features = {"", *status.features}
+        if not caller.lacks_admin_scope:
+            features.add("owners")
+            if await asyncio.to_thread(has_hooks, self._paths):
+                features.add("hooks")
+        return features
+
     def _build_shared_context(
-        self, spec: DashboardPageSpec, caller: SessionCaller, status: StatusView
+        self, spec: DashboardPageSpec, caller: SessionCaller, status: StatusView, features: set[str]
     ) -> Content:
         """Return the variables that every page can use."""
         scopes = caller.session.scopes
         knows_mesh = status.node.role in ("primary", "standby")
         problems = collect_health_problems(status, self._tick_ms)
         allowed = (page for page in self._pages if has_scope(scopes, page.scope))
+        allowed = (page for page in allowed if page.feature in features or page is spec)
         return {
             "page": spec,
             "tabs": navigation.list_tabs(p for p in allowed if knows_mesh or not p.roster),
+            "features": features,
             "section": navigation.get_section(spec),
             "commands": CommandFormatter(self._shell, status.node.host),
             "survival": survival.describe(status),

@@ -24,5 +24,6 @@ SSH = DashboardPageSpec(
     title="SSH",
     template="ssh.html",
     compose=_build_page_context,
+    feature="ssh",
     query=(IntQueryParameter(name="after", summary="Cursor from the previous page."),),
 )

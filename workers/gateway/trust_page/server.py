@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from broker.common.clock import boottime_ms
 from broker.common.display import login_text
 from broker.common.errors import MeshError, NotFoundError, UnavailableError
-from broker.common.host.trust_page import get_trust_page_url
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.wire.acme import ACMEEndpointsView, GetACMEEndpoints
@@ -20,7 +19,6 @@ from broker.wire.base import Ack
 from broker.wire.login import GetLogin, LoginView
 from workers.gateway.request_rules import NOT_MODIFIED
 from workers.gateway.trust_page.ocsp_routes import build_ocsp_routes
-from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.dispatch import IdentifyCaller, RequestDispatcher
 from workers.shared.httpserver.limits import HTTPServerLimits
 from workers.shared.httpserver.routes import (
@@ -32,10 +30,9 @@ from workers.shared.httpserver.routes import (
 )
 from workers.shared.httpserver.server import HTTPServer
 from workers.shared.httpserver.trust_cache import CACertificateAndCRLCache
-from workers.shared.membership import load_membership
 
 if TYPE_CHECKING:
-    from workers.gateway.trust_page.content import TrustPageContent
+    from workers.shared.trust_page.content import TrustPageContent
 
 REFRESH_MS = 1_000
 CONNECTIONS_MAX = 128
@@ -100,26 +97,12 @@ class TrustPage:
 
     async def _refresh(self, broker: BrokerRequester) -> None:
         # Importing cryptography and Jinja takes memory, so wait for the first visitor.
-        from workers.gateway.trust_page.content import TrustPageContent, TrustPageInputs  # noqa: PLC0415
+        from workers.shared.trust_page.content import TrustPageContent, load_inputs  # noqa: PLC0415
 
-        trust, membership = await self._trust.read(broker), load_membership(self._paths)
-        if membership is None:
+        source = load_inputs(self._settings, self._paths, await self._trust.read(broker))
+        if source is None:
             return
-        try:
-            chain = (self._paths.certificates / membership.host / "live/fullchain.pem").read_bytes()
-        except OSError:
-            chain = b""
-        source = TrustPageInputs(
-            trust=trust,
-            mesh_name=membership.mesh_name,
-            other_roots=tuple(
-                root for root in load_trusted_roots(membership) if root != trust.root
-            ),
-            chain_pem=chain,
-            url=get_trust_page_url(self._settings),
-            enroll=self._settings.listen.enroll,
-            laptop_commands=await _fetch_laptop_commands(broker),
-        )
+        source = replace(source, laptop_commands=await _fetch_laptop_commands(broker))
         if self._content is None or self._content.source != source:
             self._content = TrustPageContent(source)
 

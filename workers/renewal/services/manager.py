@@ -26,7 +26,13 @@ from broker.common.runtime.main import has_once_flag
 from broker.common.runtime.metrics import MetricsRecorder
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire.deployments import DEPLOYMENTS_MAX, PROBLEM_STATES, DeploymentReport, judge_report
+from broker.wire.deployments import (
+    DEPLOYMENTS_MAX,
+    PROBLEM_STATES,
+    DeploymentReport,
+    ServiceRenewals,
+    judge_report,
+)
 from broker.wire.hostname import is_dns_name
 from broker.wire.node import Membership
 from workers.renewal import probe
@@ -80,10 +86,12 @@ class ServiceCertManager:
         issue: IssueCertificate,
         fetch_renew_at: Callable[[], float],
         on_change: Callable[[], object] = lambda: None,
+        take_renewals: Callable[[], ServiceRenewals] = tuple,
     ) -> int | None:
         """Do what is due for each service, and call `on_change` when a report has changed.
 
-        `fetch_renew_at` returns the policy's fraction of the lifetime.
+        `fetch_renew_at` returns the policy's fraction of the lifetime, and `take_renewals` what
+        operators have asked for in a dashboard.
         Return a short delay if a service is waiting for something, and otherwise None.
         """
         if not self._is_migrated:
@@ -96,6 +104,7 @@ class ServiceCertManager:
         trust_stats = tuple(map(get_crl_file_inode_and_mtime, self._watched))
         with locks.lock_directory(self._directory, blocking=False) as acquired:
             services = self._load_active(labels) if acquired else []
+            self._start_renewals(take_renewals() if services else ())
             self._handle_trust_change(services, trust_stats)
             self._probe_ahead_if_slow(services)
             # A timer member has no next iteration to leave work to.
@@ -106,6 +115,11 @@ class ServiceCertManager:
                 if service.maintain(issue, trust_stats, self._renew_at):
                     on_change()
         return SOON_MS if any(s.is_waiting or s.awaits_restart for s in services) else None
+
+    def _start_renewals(self, renewals: ServiceRenewals) -> None:
+        for renewal in renewals:
+            if service := self._services.get(renewal.label, (0, None))[1]:
+                service.request_renewal(renewal.request_id)
 
     def _forget_removed(self, labels: list[str]) -> None:
         self._services = {label: s for label, s in self._services.items() if label in labels}

@@ -8,6 +8,8 @@ import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from broker.common import errors
 from broker.common.certfiles.x509_fields import PARSE_ERRORS
 from broker.common.clock import boottime_ms, wall_clock_s
@@ -88,6 +90,7 @@ class ServiceRenewer:
         self._node_stats: tuple[str, ...] = ()
         self._renew_at = self.handled_ms = 0
         self._fraction = 0.0
+        self._asked_id = self._status.report.answered
 
     @property
     def is_withdrawn(self) -> bool:
@@ -123,6 +126,12 @@ class ServiceRenewer:
         """End the backoff of a failed request. A failed deployment keeps its own schedule."""
         if self._renewal.error:
             self._renewal.due_ms = self._renewal.failures = 0
+
+    def request_renewal(self, request_id: str) -> None:
+        """Do what `cert renew` does, and put `request_id` in the report that has the result."""
+        self._asked_id, self._renewal.due_ms = request_id, 0
+        if self._pending is Request.NONE:
+            self._pending = Request.RENEW
 
     def maintain(
         self, issue: IssueCertificate, trust_stats: tuple[str, ...], fraction: float
@@ -316,15 +325,17 @@ class ServiceRenewer:
             interval_ms = 0 if is_urgent else CHECK_INTERVAL_MS
             self._check.due_ms = get_next_check_ms(self.handled_ms, interval_ms)
         faults = list(self._iter_faults(record))
+        report = reports.build(
+            self._config,
+            self._deployer.store,
+            record,
+            faults,
+            lacks_crl=bool(self._trust.error),
+            changed_at=self._command.changed_at,
+        )
+        answered = self._status.report.answered if is_probing else self._asked_id
         status = ServiceStatus(
-            reports.build(
-                self._config,
-                self._deployer.store,
-                record,
-                faults,
-                lacks_crl=bool(self._trust.error),
-                changed_at=self._command.changed_at,
-            ),
+            replace(report, sites=self._sites.list_reports(), answered=answered),
             self._command.request_id,
             self._supplier.wants_names,
             self._supplier.awaits_approval(),

@@ -4,10 +4,12 @@ A reload can report success and change nothing, as in nginx when another site's 
 sites are therefore tested after each reload, and whenever the service starts or stops being served.
 """
 
+from broker.common.clock import wall_clock_s
 from broker.common.deploy.service import ServiceDescription
 from broker.common.deploy.sites import Site, read_sites
 from broker.common.host.service_files import SERVICES_DIR
 from broker.common.settings.probe_target import list_client_paths, parse_tls_probe_target
+from broker.wire.deployments import SITES_MAX, SiteReport
 from workers.renewal.services import site_migration, site_verdict
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
@@ -61,6 +63,12 @@ class SiteTracker:
             if silent and self._is_served
             else ""
         )
+
+    def list_reports(self) -> tuple[SiteReport, ...]:
+        """Return the results, starting with the required sites."""
+        now = wall_clock_s()
+        sites = sorted(self._scheduler.sites, key=lambda site: not site.is_required)[:SITES_MAX]
+        return tuple(SiteReport(s.label, s.result, s.is_required, s.is_overdue(now)) for s in sites)
 
     def begin_cert_add(self, reset_sites: tuple[str, ...]) -> None:
         self._scheduler.store(site_verdict.reset(self._scheduler.sites, reset_sites))

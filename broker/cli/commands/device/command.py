@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from broker.cli.api import service_grants
 from broker.cli.commands.access import find_device_owner, owner_option
+from broker.cli.commands.device import phone_link
 from broker.cli.commands.device.invite import invite
 from broker.cli.commands.device.output import (
     below_option,
@@ -50,6 +51,7 @@ from broker.wire.guests import (
     KeyType,
     get_service_name,
 )
+from broker.wire.phone_link import CreatePhoneLinkBody
 from broker.wire.problems import Problem, ProblemCode, list_received, list_texts
 from broker.wire.reasons import Reason
 
@@ -189,6 +191,11 @@ def _request_certificate(
     ".cer, der for .der, otherwise pem).",
 )
 @click.option(
+    "--link",
+    is_flag=True,
+    help="Write no file, and show a QR code that takes it to a phone. A new DEVICE is a client.",
+)
+@click.option(
     "--modern", is_flag=True, help="Use modern p12 encryption (not supported by Apple devices)."
 )
 @click.option(
@@ -208,6 +215,7 @@ def make(  # noqa: PLR0913 (one parameter per option)
     use: GuestUse | None,
     kind: KeyType | None,
     form: OutputFormat | None,
+    link: bool,
     modern: bool,
     password_file: str | None,
     lifetime: Duration | None,
@@ -219,8 +227,13 @@ def make(  # noqa: PLR0913 (one parameter per option)
     """Generate a key and certificate for a device.
 
     Use this for devices that cannot create a CSR. The private key is stored only in the output
-    file.
+    file. With --link, it is sent to the phone instead, and the exit status is 3 if nobody fetched
+    it within ten minutes.
     """
+    if link:
+        body = CreatePhoneLinkBody(label, owner, names, use, lifetime.s if lifetime else 0, kind)
+        others = (output, password_file, modern, short_chain, probes, form not in {None, "p12"})
+        return phone_link.send(ctx, body, has_file_options=any(others))
     from broker.common.certfiles import certificate_formats  # noqa: PLC0415 (slow import)
 
     form, paths = choose_output_files(form, output, label, has_key=True)

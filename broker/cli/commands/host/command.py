@@ -18,7 +18,7 @@ from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.clock import wall_clock_s
-from broker.common.display import theft_text, wildcards
+from broker.common.display import revocation_report, theft_text, wildcards
 from broker.common.display.formatting import format_count, format_rfc3339, short_id
 from broker.common.display.reporters import describe_known_secrets
 from broker.common.display.services import describe_revocation
@@ -272,12 +272,8 @@ def _note_services(ctx: CLIContext, host: str) -> None:
 
 def _report_open_invite(ctx: CLIContext, answer: RevocationAnswer) -> None:
     if answer.open_invite_id:
-        command = ctx.format_command(f"invite revoke {short_id(answer.open_invite_id)}")
-        ctx.screen.report(
-            ProblemCode.INVITE_STILL_VALID,
-            f"the reusable invite that enrolled {answer.host} is still valid, and may be on its "
-            f"disk; if the disk is not in safe hands: {command}",
-        )
+        problem = revocation_report.describe_open_invite(answer, ctx.format_command)
+        ctx.screen.report(problem.code, problem.text, problem.subject)
 
 
 @member.command()

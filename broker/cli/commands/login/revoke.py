@@ -43,6 +43,8 @@ _AFFECTED: dict[AccessKind | None, tuple[enforcement.Verifier, ...]] = {
     AccessKind.SSH_USER: ("ssh",),
     AccessKind.TOKEN: ("key_holders",),
     AccessKind.SIGN_IN: ("ssh", "proxies"),
+    AccessKind.HOST: ("nodes", "proxies"),
+    AccessKind.SERVICE: ("proxies",),
 }
 
 
@@ -68,8 +70,8 @@ def revoke(
 
     This blocks their sign-in, and revokes their SSH keys, devices, dashboard access and API tokens.
     It ends what PERSON owns, and what is named exactly PERSON or an --also NAME. It asks about each
-    similar name without an owner, such as phone-alice, but with --yes only lists it. Hosts and
-    services are always only listed.
+    similar name without an owner, such as phone-alice, but with --yes only lists it. A host ends,
+    with its services, only if PERSON owns it.
 
     Exits with status 3 if access may remain or nothing matches, and otherwise with 8 if an online
     host does not enforce this yet.
@@ -191,7 +193,8 @@ def _report(
     reporter = enforcement.Report(
         ctx, wait.ms, has_match=answer.has_match, keep=request.keep, affected=affected
     )
-    report = reporter.finish(_VERIFIERS, request.person, request.also)
+    verifiers = (*_VERIFIERS, *affected.intersection(["nodes"]))
+    report = reporter.finish(verifiers, request.person, request.also)
     if "ssh" in affected or ctx.verbose:
         ctx.screen.print_note("open SSH sessions and connections are not ended")
     # The final search misses what only the ended access led to.
@@ -205,7 +208,7 @@ def _report(
     report["enforcement"]["other_access"] = list(map(to_json_value, remaining))
     if answer.needs_attention or any(one.name not in request.keep for one in remaining):
         return report, Exit.ATTENTION
-    reaches = filter(None, map(report["enforcement"].get, _VERIFIERS))
+    reaches = filter(None, map(report["enforcement"].get, verifiers))
     is_waiting = any(reach["lacking"] or reach["ignoring"] for reach in reaches)
     return report, Exit.WAITING if is_waiting else Exit.OK
 

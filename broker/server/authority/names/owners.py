@@ -1,4 +1,4 @@
-"""Look up and record who owns a device, an SSH user or an API token.
+"""Look up and record who owns a device, an SSH user, an API token or a host.
 
 An owner grants nothing. It only selects what ends with a person's access.
 """
@@ -67,12 +67,29 @@ def list_active(ledger: Ledger, kind: AccessKind, now: int, name: str = "") -> l
     return credentials
 
 
+def list_owned_hosts(ledger: Ledger, now: int) -> list[Credential]:
+    return [one for one in list_active(ledger, AccessKind.HOST, now) if one.people]
+
+
+def list_key_holders(ledger: Ledger) -> set[str]:
+    """Return the hosts that must never end with a person, because they have or get the CA key."""
+    return {one.host for one in (*ledger.list_ca_key_holders(), *ledger.list_nominated_standbys())}
+
+
+def list_services(ledger: Ledger, host: Credential) -> dict[str, str]:
+    """Return the guest IDs of a host's services, by a name that is unique in the mesh."""
+    guests = (one for member_id in host.ids for one in ledger.list_services_of_member(member_id))
+    return {f"{guest.service}@{host.name}": guest.guest_id for guest in guests}
+
+
 def _list_ids(ledger: Ledger, kind: AccessKind, now: int, text: str) -> Iterable[tuple[str, str]]:
     """Return the names and IDs of at least those credentials whose name contains `text`."""
     if kind == AccessKind.DEVICE:
         return [(g.label, g.guest_id) for g in ledger.search_active_guests(text) if not g.host_id]
     if kind == AccessKind.TOKEN:
         return [(row.name, row.token_id) for row in ledger.list_active_api_tokens(now)]
+    if kind == AccessKind.HOST:
+        return [(host, member_id) for member_id, host in ledger.list_active_member_ids_and_hosts()]
     # A key outlives its certificates, because it may also be in authorized_keys.
     keys = {(row.label, row.key_hash) for row in ledger.search_ssh_user_certificates(text)}
     return sorted((label, key) for label, key in keys if not ledger.is_ssh_key_revoked("user", key))

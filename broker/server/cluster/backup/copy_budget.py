@@ -32,6 +32,7 @@ _ROUTINE_EVENTS = {
         backup.created ca.half_given ca.locked ca.unlock_failed ca.unlocked
         certificate.renewal_failed certificate.renewed certificate.served guest.served
         join.refused member.duties_changed request.forwarded ssh.host_certified
+        service.renewal_requested
     """,
 }
 EVENT_URGENCY = {event: key for key, events in _ROUTINE_EVENTS.items() for event in events.split()}

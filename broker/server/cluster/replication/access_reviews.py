@@ -13,7 +13,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.split_brain_merge_queries import HistoryRecord
 from broker.wire import facts
-from broker.wire.access import OWNABLE_KINDS, AccessKind
+from broker.wire.access import CREDENTIAL_KINDS, AccessKind
 
 
 def open_for_missed_access(
@@ -44,7 +44,8 @@ def _iter_remaining(
     endings = ledger.list_access_endings()
     if not endings:
         return
-    credentials = [one for kind in OWNABLE_KINDS for one in owners.list_active(ledger, kind, now)]
+    credentials = [c for kind in CREDENTIAL_KINDS for c in owners.list_active(ledger, kind, now)]
+    credentials += owners.list_owned_hosts(ledger, now)
     for ending in endings:
         assert isinstance(ending.fact, facts.AccessEnded)
         for credential in credentials:
@@ -56,7 +57,8 @@ def _covers(ending: facts.AccessEnded, credential: owners.Credential) -> bool:
     if credential.name in ending.keep:
         return False
     person = owners.normalize(ending.person)
-    return person in credential.people or credential.name in {person, ending.person, *ending.also}
+    is_named = credential.name in {person, ending.person, *ending.also}
+    return person in credential.people or (is_named and credential.kind is not AccessKind.HOST)
 
 
 def _iter_grants(ledger: Ledger, credential: owners.Credential) -> Iterator[HistoryRecord]:
@@ -70,8 +72,10 @@ def _iter_grants(ledger: Ledger, credential: owners.Credential) -> Iterator[Hist
             for row in ledger.list_ssh_user_certificates(credential.name):
                 if row.key_hash in credential.ids:
                     yield ledger.get_history_record(row.sequence)
-        case _:
+        case AccessKind.TOKEN:
             for record in ledger.iter_token_records(credential.name, revocation.RECOVERY_ACTOR):
                 token = record.fact
                 if isinstance(token, facts.APITokenCreated) and token.token_id in credential.ids:
                     yield record
+        case _:  # a host is covered only because of its owner
+            pass

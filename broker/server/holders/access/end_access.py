@@ -14,6 +14,7 @@ from broker.server.holders.access.state import AccessState
 from broker.server.holders.enrollment import tokens
 from broker.server.holders.guests.handlers import handle_revoke_guest_request
 from broker.server.holders.login import blocks
+from broker.server.holders.roster.members import revoke_member
 from broker.wire import end_access as wire
 from broker.wire.api import APIRequest, R
 from broker.wire.enforcement import ListAccess
@@ -21,6 +22,7 @@ from broker.wire.facts import AccessEnded
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.login import BlockPerson
+from broker.wire.roster import RevokeMember
 from broker.wire.ssh import RevokeSSHUser
 from broker.wire.tokens import RevokeToken
 
@@ -59,6 +61,8 @@ class _LocalPrimary:
                 return handle_revoke_guest_request(self.access.guests, batch, caller, request)
             case RevokeToken():
                 return tokens.revoke_token(roster.enrollment, batch, caller, request)
+            case RevokeMember():
+                return revoke_member(roster, batch, caller, request)
             case _:
                 raise AssertionError(f"{type(request).__name__} is no step of ending access")
 

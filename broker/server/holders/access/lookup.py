@@ -5,6 +5,8 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from broker.server.authority.names import guest_text, owners
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -18,7 +20,7 @@ from broker.server.holders.roster.state import RosterState
 from broker.server.holders.ssh.health import is_ssh_in_use
 from broker.server.ledger.ledger import Ledger
 from broker.wire import enforcement as wire
-from broker.wire.access import KIND_NOUNS, OWNABLE_KINDS, AccessKind
+from broker.wire.access import CREDENTIAL_KINDS, KIND_NOUNS, AccessKind
 from broker.wire.ids import Service
 
 ENTRIES_MAX, NAMES_MAX = 200, 12
@@ -29,6 +31,7 @@ _COMMANDS = {
     AccessKind.TOKEN: "token revoke",
     AccessKind.SIGN_IN: "login block",
     AccessKind.HOST: "member revoke",
+    AccessKind.SERVICE: "cert revoke",
 }
 
 
@@ -58,7 +61,7 @@ def list_access(
     roster.node.require_active_primary_role()  # only it hears of every session
     names = _list_names(roster.ledger, request.name)
     found = [
-        *_iter_hosts_and_services(roster.ledger, names),
+        *_iter_hosts_and_services(roster.ledger, names, caller.now),
         *_iter_credentials(roster.ledger, names, caller.now),
         *dict.fromkeys(_iter_people(roster, names, caller)),
     ]
@@ -112,19 +115,32 @@ def is_server(ledger: Ledger, credential: owners.Credential) -> bool:
     return guest is not None and guest.use == "server"
 
 
-def _iter_hosts_and_services(ledger: Ledger, names: _Names) -> Iterator[wire.Access]:
-    for _, host in ledger.list_active_member_ids_and_hosts():
-        is_named = any(wire.has_word(host, name) for name in names.verified)
-        member = ledger.member_by_host(host) if is_named else None
-        if member is not None and member.role != "primary":
-            yield _describe(AccessKind.HOST, host, names.match(host))
+def _iter_hosts_and_services(ledger: Ledger, names: _Names, now: int) -> Iterator[wire.Access]:
+    key_holders, listed_ids = owners.list_key_holders(ledger), set()
+    for host in owners.list_active(ledger, AccessKind.HOST, now):
+        match = _match_owner(host, names)
+        if match == "owned" and host.name not in key_holders:
+            yield _describe(AccessKind.HOST, host.name, match, host.person)
+            for name, guest_id in owners.list_services(ledger, host).items():
+                listed_ids.add(guest_id)
+                service = _describe(AccessKind.SERVICE, name, match, host.person)
+                yield replace(service, part_of=host.name)
+        elif match or _is_named_host(ledger, host.name, names):
+            yield _describe(AccessKind.HOST, host.name, names.match(host.name), host.person)
     guests = {g.label: g for name in names.searched for g in ledger.search_active_guests(name)}
     for label, guest in guests.items():
         is_similar = guest.use == "client" and _has_any_name(label, names)
-        if guest.is_service and (label in names.verified or is_similar):
+        is_match = label in names.verified or is_similar
+        if guest.is_service and is_match and guest.guest_id not in listed_ids:
             kind = AccessKind.SERVICE
             command = guest_text.format_command(ledger, guest, "revoke").removeprefix("certmesh ")
             yield wire.Access(KIND_NOUNS[kind], label, command, kind=kind, match=names.match(label))
+
+
+def _is_named_host(ledger: Ledger, host: str, names: _Names) -> bool:
+    is_named = any(wire.has_word(host, name) for name in names.verified)
+    member = ledger.member_by_host(host) if is_named else None
+    return member is not None and member.role != "primary"
 
 
 def _has_any_name(label: str, names: _Names) -> bool:
@@ -132,7 +148,7 @@ def _has_any_name(label: str, names: _Names) -> bool:
 
 
 def _iter_credentials(ledger: Ledger, names: _Names, now: int) -> Iterator[wire.Access]:
-    for kind in OWNABLE_KINDS:
+    for kind in CREDENTIAL_KINDS:
         for one in owners.list_active(ledger, kind, now):
             if match := _match_owner(one, names) or _match_name(ledger, one, names):
                 yield _describe(kind, one.name, match, one.person)

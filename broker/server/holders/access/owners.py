@@ -5,11 +5,12 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from broker.common import errors
+from broker.common.units import UnixSeconds
 from broker.server.authority.names import owners
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
-from broker.server.engine.peers import gaps
+from broker.server.engine.peers import gaps, standby_levels
 from broker.server.holders.access import lookup as access
 from broker.server.holders.roster import sessions
 from broker.server.holders.roster.state import RosterState
@@ -28,8 +29,8 @@ def set_owner(
 ) -> wire.OwnerChange:
     """Set or remove an owner.
 
-    A token or session cannot revoke SSH keys or tokens, so it must not have them end with a person
-    either. Nor may it take a device away from its owner, which would hide it from a revocation.
+    A token or session must not take access away from its owner, which would hide it from a
+    revocation. Nor may a token choose what only others can end with a person.
     """
     roster.node.require_active_primary_role()
     person, is_limited = owners.parse(request.person), request.by_token_or_session
@@ -37,16 +38,32 @@ def set_owner(
     is_confirmation = found.is_unconfirmed and not is_limited
     if found.people == {person} - {""} and not is_confirmation:
         return wire.OwnerChange(found.kind, found.name, person, changed=False)
-    if is_limited and (found.kind != AccessKind.DEVICE or found.people):
+    kinds = (AccessKind.DEVICE, AccessKind.HOST) if request.by_page else (AccessKind.DEVICE,)
+    if is_limited and (found.kind not in kinds or found.people):
         raise errors.ForbiddenError(
-            "a token or dashboard session can only give an owner to a device that has none",
+            f"this caller can only give an owner to a {' or '.join(kinds)} that has none",
             hint="on a CA host, run: certmesh access set-owner NAME PERSON",
         )
     owners.require_support(roster.node)
+    if person and found.kind is AccessKind.HOST:
+        _require_ownable_host(roster, found.name)
     for credential_id in found.ids:
         fact = OwnerSet(credential_id, wire.KIND_NOUNS[found.kind], found.name, person, is_limited)
         batch.append(fact, request.operator)
     return wire.OwnerChange(found.kind, found.name, person, changed=True)
+
+
+def _require_ownable_host(roster: RosterState, host: str) -> None:
+    if host in owners.list_key_holders(roster.ledger):
+        raise errors.ConflictError(
+            f"{host} is the primary or a standby, which must not end with a person's access",
+            hint=f"if it is somebody's own machine, first: certmesh standby remove {host}",
+        )
+    if older := standby_levels.list_older_key_holders(roster.node):
+        raise errors.ConflictError(
+            "after a failover, an older release would overlook the owner of a host",
+            hint=f"upgrade certmesh on {', '.join(older)} and restart it, then try again",
+        )
 
 
 def _find(ledger: Ledger, request: wire.SetOwner, now: int) -> owners.Credential:
@@ -57,6 +74,7 @@ def _find(ledger: Ledger, request: wire.SetOwner, now: int) -> owners.Credential
             hint=f"use one of: {', '.join(wire.OWNABLE_KINDS)}",
         )
     found = [one for kind in kinds for one in owners.list_active(ledger, kind, now, request.name)]
+    found = [one for one in found if one.kind is not AccessKind.HOST] or found
     if not found:
         nouns = " or ".join(wire.KIND_NOUNS[kind] for kind in kinds)
         raise errors.NotFoundError(
@@ -81,10 +99,15 @@ def list_owners(
             wire.OwnedAccess(kind, one.name, one.person)
             for kind in wire.OWNABLE_KINDS
             for one in owners.list_active(roster.ledger, kind, caller.now, request.name)
+            if one.people or kind is not AccessKind.HOST
         )
         return wire.OwnersView(named, len(named))
     roster.node.require_active_primary_role()  # only it hears of every session
-    entries = [*_iter_credentials(roster.ledger, caller.now), *_iter_people(roster, caller)]
+    entries = [
+        *_iter_credentials(roster.ledger, caller.now),
+        *_iter_hosts(roster.ledger, caller.now),
+        *_iter_people(roster, caller),
+    ]
     entries = _attribute_dashboard_grants(roster.ledger, entries)
     entries.sort(key=lambda one: (not one.person, one.person, one.kind, one.name))
     return wire.OwnersView(tuple(entries[:ENTRIES_MAX]), len(entries))
@@ -108,17 +131,35 @@ def _attribute_dashboard_grants(
 
 
 def _iter_credentials(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:
-    details = _describe_dashboard_grants(ledger, now)
+    details, expiries = _describe_dashboard_grants(ledger, now), {}
     for token in ledger.list_active_api_tokens(now):
         details[token.token_id] = f"scopes: {', '.join(token.scopes)}"
+        expiries[token.token_id] = token.expires_at
     for row in ledger.search_ssh_user_certificates(""):
+        expiries[row.key_hash] = max(row.not_after, expiries.get(row.key_hash, row.not_after))
         if row.is_valid(now):
             details[row.key_hash] = f"roles: {', '.join(row.principals)}"
-    for kind in wire.OWNABLE_KINDS:
+    for kind in wire.CREDENTIAL_KINDS:
         for one in owners.list_active(ledger, kind, now):
             if one.people or not access.is_server(ledger, one):
                 detail = "; ".join(sorted({details[key] for key in one.ids if key in details}))
-                yield wire.OwnedAccess(kind, one.name, one.person, detail[:DETAIL_LENGTH_MAX])
+                ends = [expiries.get(key) or _find_device_expiry(ledger, key) for key in one.ids]
+                end = max(filter(None, ends), default=None)
+                yield wire.OwnedAccess(kind, one.name, one.person, detail[:DETAIL_LENGTH_MAX], end)
+
+
+def _find_device_expiry(ledger: Ledger, guest_id: str) -> UnixSeconds | None:
+    newest = ledger.guest_certificates(guest_id, 1)
+    return newest[0].not_after if newest and newest[0].state == "active" else None
+
+
+def _iter_hosts(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:
+    key_holders = owners.list_key_holders(ledger)
+    for host in owners.list_owned_hosts(ledger, now):
+        detail = "holds the CA key, so it does not end" if host.name in key_holders else ""
+        yield wire.OwnedAccess(AccessKind.HOST, host.name, host.person, detail)
+        for name in owners.list_services(ledger, host):
+            yield wire.OwnedAccess(AccessKind.SERVICE, name, host.person)
 
 
 def _describe_dashboard_grants(ledger: Ledger, now: int) -> dict[str, str]:

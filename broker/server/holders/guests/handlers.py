@@ -180,6 +180,15 @@ def sign_guest_csr(
     )
 
 
+@handler(by=Service.CONSOLE, forward=True)
+def check_guest_issue(
+    guests: GuestState, batch: Batch, caller: Caller, request: wire.CheckGuestIssue
+) -> Ack:
+    with dry_run.stop_at_first_write(batch, is_dry_run=True) as writer:
+        sign_guest_csr(guests, writer, caller, request.request)
+    return Ack()
+
+
 def _check_unchanged(
     guests: GuestState, guest: GuestRow, request: wire.IssueGuestCertificate
 ) -> None:

@@ -15,7 +15,9 @@ from broker.server.engine.processes.state import ProcessRegistry
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.policy.renewal_schedule import Backoff, RenewalRateLimiter
 from broker.wire.base import Body
+from broker.wire.deployments import ServiceRenewals
 from broker.wire.ids import Hex, Text
+from broker.wire.service_page import RequestedRenewal
 
 DueRow = tuple[MemberRow, CertificateRow]
 
@@ -55,6 +57,14 @@ class RenewalRefusal(NamedTuple):
     at: int
 
 
+class AskedRenewal(NamedTuple):
+    """What the primary remembers of a request to renew a service that then had `serial`."""
+
+    request_id: str
+    serial: str
+    progress: RequestedRenewal
+
+
 class RenewalState(Subsystem):
     """State of the renewal subsystem, for members' certificates and this node's own.
 
@@ -72,6 +82,9 @@ class RenewalState(Subsystem):
         outdated: The serial of this node's certificate if it lacks names.
         hook_events: Pending hook events.
         refusals: See `holders.renewal_scheduling.refusals`. The keys are member IDs.
+        asked: On the primary, the last requested renewal of each service, by member ID and label.
+        offered: The renewals that the primary last asked this node for.
+        taken: The IDs of those among them that the renewal worker has had.
     """
 
     core: CoreState
@@ -93,6 +106,9 @@ class RenewalState(Subsystem):
     outdated: str = ""
     hook_events: HookEventCache = msgspec.field(default_factory=HookEventCache)
     refusals: dict[str, RenewalRefusal] = msgspec.field(default_factory=dict)
+    asked: dict[tuple[str, str], AskedRenewal] = msgspec.field(default_factory=dict)
+    offered: ServiceRenewals = ()
+    taken: frozenset[str] = frozenset()
 
     def request_forced_renewal(self) -> None:
         """Have the next renewal worker renew this node's certificate, even if it is not due."""

@@ -59,7 +59,7 @@ from broker.server.engine.peers import (
     standby_levels,
 )
 from broker.server.engine.peers.presence import compute_heartbeat_interval_ms
-from broker.server.holders.renewal_scheduling import local_retry
+from broker.server.holders.renewal_scheduling import local_retry, service_renewals
 from broker.server.holders.renewal_scheduling.deployment_reports import record_deployment_report
 from broker.server.holders.revocation_publishing import proxy_checks
 from broker.server.holders.roster import lifecycle, replacement, sessions
@@ -144,6 +144,9 @@ def record_heartbeat(
             roster.failover, member.host, _get_bundle_version(request)
         ),
         tells=_has_same_alert_recipients(roster, request),
+        renew_services=service_renewals.list_for_member(
+            roster.renewal, member.member_id, caller.now
+        ),
         fact_level=CURRENT_LEVEL,
         deployments=deployments.build_reply(
             node, member.member_id, request.deployments, is_standby=member.role == "standby"
@@ -470,6 +473,7 @@ def handle_heartbeat_reply(
             deployments.record_peer_reports(node, primary_id, answer.deployments)
         if answer.renew_serial and answer.renew_serial != roster.renewal.outdated:
             local_retry.request_renewal(roster.renewal, batch, answer.renew_serial)
+        service_renewals.record_offer(roster.renewal, batch, answer.renew_services)
         view.is_bundle_requested = answer.wants_bundle
         if answer.wants_bundle:
             batch.publish(RosterSyncRequested())

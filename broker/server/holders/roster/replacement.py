@@ -272,11 +272,22 @@ def _build_grant(
 
 
 def _build_deployment(service: str, report: DeploymentReport | None) -> ReplacementStep:
+    """Return the `cert add` line that sets up a service again, once its names are granted."""
     if report is None or (setup := report.setup) is None:
         source = "--from and " if report and report.source else ""
         note = f"its options were not reported; add {source}--for, or --to and --reload"
         return _on_host("cert", "add", service, note=note)
-    entered = msgspec.structs.replace(
+    notes = ["first set up the program that renews these files"] if report.source else []
+    if any(map(_has_machine_address, report.probes)):
+        notes.append("replace the address in --probe if it has changed")
+    if setup.has_command:
+        notes.append("append its reload command: -- COMMAND")
+    return _on_host(*add_command.list_words(describe_options(report, setup)), note="; ".join(notes))
+
+
+def describe_options(report: DeploymentReport, setup: ServiceSetup) -> ServiceDescription:
+    """Return the options of `cert add` that a host reports."""
+    return msgspec.structs.replace(
         _describe_files(report, setup).with_units(setup.units, restart=setup.restart),
         run_as=setup.run_as,
         container=setup.container,
@@ -285,12 +296,6 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
         probe_interval_ms=setup.probe_interval_ms,
         require_crl_test=setup.require_crl_test,
     )
-    notes = ["first set up the program that renews these files"] if report.source else []
-    if any(map(_has_machine_address, report.probes)):
-        notes.append("replace the address in --probe if it has changed")
-    if setup.has_command:
-        notes.append("append its reload command: -- COMMAND")
-    return _on_host(*add_command.list_words(entered), note="; ".join(notes))
 
 
 def _describe_files(report: DeploymentReport, setup: ServiceSetup) -> ServiceDescription:

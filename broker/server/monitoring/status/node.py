@@ -21,6 +21,7 @@ from broker.server.engine.processes.logic.liveness import RegisteredWorker
 from broker.server.holders.renewal_scheduling.deployed_certificates import list_certificates_in_use
 from broker.server.holders.renewal_scheduling.due_renewals import get_renew_at_lifetime_fraction
 from broker.server.holders.roster.member_views import MemberSummaryBuilder, build_local_node_summary
+from broker.server.holders.ssh.health import is_ssh_in_use
 from broker.server.monitoring.health import findings, hosts, verdict
 from broker.server.monitoring.health.outage import get_own_survival_time
 from broker.server.monitoring.shared_settings import feature_reports, lent_targets
@@ -149,6 +150,10 @@ def _build_status_view(
     primary = status.node.get_remote_primary_endpoint()
     problems = verdict.limit(health.problems)
     standbys = describe_standbys(status.replication, caller.now_ms, caller.now) if mesh else ()
+    features = {
+        "ssh": is_ssh_in_use(status.node),
+        "sign-in": mesh is not None and status.ledger.get_login_config() is not None,
+    }
     return wire.StatusView(
         node=node,
         enrollment_open=bool(mesh and mesh.enrollment_open),
@@ -178,6 +183,7 @@ def _build_status_view(
         has_older_primary=primary is not None
         and primary.host not in status.node.deployments.held_by,
         older_key_holders=standby_levels.list_older_key_holders(status.node),
+        features=tuple(name for name, is_on in features.items() if is_on),
     )
 
 

@@ -31,8 +31,8 @@ from tests.support.mesh.rollover_steps import (
     wait_until_old_ca_is_retired,
 )
 from tests.support.pki.openssl_helpers import run_command_in_directory
-from workers.gateway.trust_page.content import TrustPageContent, TrustPageInputs
 from workers.shared.certificates.pem import encode_crl_pem
+from workers.shared.trust_page.content import TrustPageContent, TrustPageInputs
 
 CRL_URL = "http://ca.home.arpa:7647"
 

@@ -1,25 +1,22 @@
-"""The pages that show who has access, and end a person's access."""
+"""The pages that end a person's access."""
 
-from itertools import groupby
 from urllib.parse import unquote
 
 from msgspec.structs import replace
 
 from broker.common.display.revocation_report import iter_plan_warnings
 from broker.common.errors import NotFoundError
-from broker.wire import access as wire
 from broker.wire.base import Body
 from broker.wire.end_access import EndAccess, EndAccessAnswer
 from broker.wire.ids import Text
-from workers.console.site.page_spec import SEARCH, Content, DashboardPageSpec, matches_search
+from workers.console.site.page_spec import Content, DashboardPageSpec
+from workers.console.site.people import NOUNS
 from workers.shared.httpserver.routes import (
     BrokerRequester,
     HTTPRequest,
     StrQueryParameter,
     validate_request,
 )
-
-NOUNS = {**wire.KIND_NOUNS, wire.AccessKind.SIGN_IN: "sign-in"}
 
 
 class EndAccessForm(Body, frozen=True):
@@ -29,23 +26,12 @@ class EndAccessForm(Body, frozen=True):
     reason: Text = ""
 
 
-async def _list_access(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    view = await broker.ask(wire.ListOwners(), wire.OwnersView)
-    shown = (one for one in view.access if matches_search(request, one.person, one.name))
-    groups = [(person, list(group)) for person, group in groupby(shown, lambda one: one.person)]
-    return {"view": view, "groups": groups, "nouns": NOUNS}
-
-
 def _build_dry_run(request: HTTPRequest) -> EndAccess:
     person = request.query.get("name", "").strip()
     if not person:
-        raise NotFoundError("no person was named", hint="choose one on the Access page")
-    return EndAccess(
-        person,
-        dry_run=True,
-        operator=request.caller.operator,
-        by_token_or_session=request.caller.is_token_or_session,
-    )
+        raise NotFoundError("no person was named", hint="choose one on the People page")
+    # Unlike an API token, the session of an admin may end every kind of access.
+    return EndAccess(person, dry_run=True, operator=request.caller.operator)
 
 
 async def _preview(request: HTTPRequest, broker: BrokerRequester) -> Content:
@@ -73,20 +59,13 @@ def _describe(answer: EndAccessAnswer) -> Content:
     return {"answer": answer, "warnings": warnings, "nouns": NOUNS}
 
 
-ACCESS = DashboardPageSpec(
-    path="/access",
-    title="Access",
-    template="access.html",
-    compose=_list_access,
-    scope="admin",
-    query=(SEARCH,),
-)
 END_ACCESS = DashboardPageSpec(
     path="/access/end",
     title="End a person's access",
     template="end_access.html",
     compose=_preview,
     scope="admin",
+    section="/people",
     query=(StrQueryParameter(name="name", summary="The person."),),
 )
 ACCESS_ENDED = replace(

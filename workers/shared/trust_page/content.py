@@ -19,10 +19,15 @@ from broker.common.certfiles.describe import get_common_name, list_permitted_nam
 from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans
 from broker.common.display.formatting import escape_for_terminal, group_digits
 from broker.common.host.addresses import is_local_address
+from broker.common.host.trust_page import get_trust_page_url
+from broker.common.runtime.paths import Paths
 from broker.common.settings import advertised_addresses
+from broker.common.settings.sections import Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply
-from workers.gateway.request_rules import CRL_TYPE, HTML_HEADERS, HTML_TYPE
+from workers.shared.certificates.root import load_trusted_roots
 from workers.shared.httpserver.routes import HTTPResponse
+from workers.shared.membership import load_membership
+from workers.shared.trust_page.headers import CRL_TYPE, HTML_HEADERS, HTML_TYPE
 
 OWN_CHAIN_LENGTH = 2
 """A leaf and its intermediate. Further certificates lead to an imported root."""
@@ -58,6 +63,26 @@ class TrustPageInputs(msgspec.Struct, frozen=True):
     laptop_commands: tuple[str, ...] = ()
 
 
+def load_inputs(
+    settings: Settings, paths: Paths, trust: CACertificatesAndCRLsReply
+) -> TrustPageInputs | None:
+    """Add what this node's files say. Return None if it is in no mesh."""
+    if (membership := load_membership(paths)) is None:
+        return None
+    try:
+        chain_pem = (paths.certificates / membership.host / "live/fullchain.pem").read_bytes()
+    except OSError:
+        chain_pem = b""
+    return TrustPageInputs(
+        trust=trust,
+        mesh_name=membership.mesh_name,
+        other_roots=tuple(root for root in load_trusted_roots(membership) if root != trust.root),
+        chain_pem=chain_pem,
+        url=get_trust_page_url(settings),
+        enroll=settings.listen.enroll,
+    )
+
+
 class DownloadableRootCertificate(msgspec.Struct, frozen=True):
     """A root certificate on the page. `permitted` is empty if it has no name constraints."""
 
@@ -90,12 +115,20 @@ class TrustPageContent:
 
         The headers only choose among fixed values and are never echoed.
         """
-        matches = (name for word, name in _PLATFORM_BY_AGENT.items() if word in user_agent)
-        variant = (next(matches, ""), self._choose_trust_test_url(host_header))
+        variant = (_detect_platform(user_agent), self._choose_trust_test_url(host_header))
         if variant not in self._pages:
-            html = self._render(*variant).encode()
+            html = self._render_trust_page(*variant).encode()
             self._pages[variant] = HTTPResponse(html, content_type=HTML_TYPE, headers=HTML_HEADERS)
         return self._pages[variant]
+
+    def get_link_page(self, user_agent: str, label: str) -> HTTPResponse:
+        """Return the page of a link, which also offers the file `LABEL.p12`."""
+        html = _render("link.html", self._describe(_detect_platform(user_agent)) | {"label": label})
+        return HTTPResponse(html.encode(), content_type=HTML_TYPE, headers=HTML_HEADERS)
+
+    def list_fingerprints(self) -> list[root_formats.RootFingerprints]:
+        """Return those of each root on the page, starting with the current one."""
+        return list(map(root_formats.compute_root_fingerprints, self._roots.values()))
 
     def _choose_trust_test_url(self, host_header: str) -> str:
         """Return the enrollment port's URL, under a name that this node's certificate has."""
@@ -114,23 +147,28 @@ class TrustPageContent:
             f"https://{advertised_addresses.join_host_port(host, port)}/" if host and port else ""
         )
 
-    def _render(self, platform: str, test_url: str) -> str:
-        issuing = self.source.trust.issuing
+    def _render_trust_page(self, platform: str, test_url: str) -> str:
         is_cross_signed = len(self._chain) > OWN_CHAIN_LENGTH
-        root, *other_roots = (_build_downloadable_root(*entry) for entry in self._roots.items())
         qr_code = segno.make(self.source.url, error="m")
-        return _load_template().render(
-            mesh=self.source.mesh_name,
-            root=root,
-            other_roots=other_roots,
-            issued_for=_list_constraints(issuing) if issuing else (),
-            imported_root=get_common_name(self._chain[-1].issuer) if is_cross_signed else "",
-            url=self.source.url,
-            qr_code=qr_code.svg_data_uri(border=3, light="#fff", omitsize=True),
-            test_url=test_url,
-            platform=platform,
-            laptop_commands=self.source.laptop_commands,
-        )
+        extras = {
+            "imported_root": get_common_name(self._chain[-1].issuer) if is_cross_signed else "",
+            "qr_code": qr_code.svg_data_uri(border=3, light="#fff", omitsize=True),
+            "test_url": test_url,
+            "laptop_commands": self.source.laptop_commands,
+        }
+        return _render("page.html", self._describe(platform) | extras)
+
+    def _describe(self, platform: str) -> dict[str, object]:
+        issuing = self.source.trust.issuing
+        root, *other_roots = (_build_downloadable_root(*entry) for entry in self._roots.items())
+        return {
+            "mesh": self.source.mesh_name,
+            "root": root,
+            "other_roots": other_roots,
+            "issued_for": _list_constraints(issuing) if issuing else (),
+            "url": self.source.url,
+            "platform": platform,
+        }
 
     def _build_root_downloads(self) -> dict[str, HTTPResponse]:
         downloads = {}
@@ -184,13 +222,22 @@ def _list_constraints(certificate: bytes) -> Sequence[str]:
     return list_permitted_names(x509.load_der_x509_certificate(certificate))
 
 
+def _detect_platform(user_agent: str) -> str:
+    return next((name for word, name in _PLATFORM_BY_AGENT.items() if word in user_agent), "")
+
+
+def _render(template: str, values: Mapping[str, object]) -> str:
+    return _load_templates().get_template(template).render(values)
+
+
 @functools.cache
-def _load_template() -> jinja2.Template:
+def _load_templates() -> jinja2.Environment:
     environment = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         finalize=lambda value: escape_for_terminal(value) if type(value) is str else value,
     )
     environment.filters["group_digits"] = group_digits
-    return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
+    return environment

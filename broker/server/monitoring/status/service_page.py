@@ -1,0 +1,139 @@
+"""Everything that the dashboard shows about one service, from its host's reports."""
+
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import cast
+
+from msgspec.structs import replace
+
+from broker.common.deploy import add_command, sites
+from broker.common.errors import NotFoundError
+from broker.common.settings.probe_target import list_server_names, parse_tls_probe_target
+from broker.common.text import TEXT_LENGTH_MAX
+from broker.server.engine.core.batch import Batch
+from broker.server.engine.core.caller import Caller
+from broker.server.engine.core.handler import handler
+from broker.server.holders.renewal_scheduling import service_renewals
+from broker.server.holders.roster.replacement import describe_options
+from broker.server.monitoring.health.deployments import list_deployments
+from broker.server.monitoring.health.finding import parse_service_subject
+from broker.server.monitoring.notifications.logic.delivery import OUTBOX_ENTRIES_MAX
+from broker.server.monitoring.notifications.state import NotificationState
+from broker.wire import service_page as wire
+from broker.wire.deployments import (
+    Deployment,
+    DeploymentReport,
+    HostReport,
+    ListDeployments,
+    SiteReport,
+)
+from broker.wire.ids import Service
+from broker.wire.replacement import ReplacementStep
+
+ALERTS_MAX = 10
+
+
+@handler(by=Service.CONSOLE, forward=True)
+def get_service(
+    notifications: NotificationState, batch: Batch, caller: Caller, request: wire.GetService
+) -> wire.ServiceView:
+    node, roster, label = notifications.node, notifications.health.roster, request.label
+    listed = list_deployments(roster, batch, caller, ListDeployments(request.host)).deployments
+    entry = next((e for e in listed if (e.kind, e.name) == ("service", label)), None)
+    if entry is None or node.membership is None:
+        raise NotFoundError(f"{request.host} reports no service {label}", hint="certmesh status")
+    member = roster.ledger.member_by_host(request.host)
+    member_id = member.member_id if member else node.membership.member_id
+    report, host = (
+        node.deployments.find_report(member_id, label),
+        node.deployments.get_host(member_id),
+    )
+    obstacle = "only a key holder can ask for that"
+    if member is not None:
+        obstacle = service_renewals.find_obstacle(node, member, caller.now)
+    has_target = bool(notifications.settings.notify.configured_target_names)
+    return wire.ServiceView(
+        entry,
+        _build_add_line(entry, report),
+        _list_sites(entry, report, host),
+        tuple(_iter_alerts(notifications, member_id, label))[:ALERTS_MAX] if has_target else None,
+        service_renewals.get_progress(roster.renewal, member_id, label, caller.now),
+        obstacle,
+    )
+
+
+def _build_add_line(entry: Deployment, report: DeploymentReport | None) -> ReplacementStep:
+    if report is None or report.setup is None:
+        show = shlex.join(("certmesh", "cert", "show", entry.name))
+        return ReplacementStep("host", show, "Its host does not report the line; this prints it.")
+    options = replace(
+        describe_options(report, report.setup), use="client" if report.is_client else None
+    )
+    words = add_command.list_words(options, entry.names)
+    note = "Its reload command is missing, because it may contain a secret."
+    return ReplacementStep(
+        "host", shlex.join(("certmesh", *words)), note if report.setup.has_command else ""
+    )
+
+
+def _list_sites(
+    entry: Deployment, report: DeploymentReport | None, host: HostReport
+) -> tuple[wire.SiteProtection, ...] | None:
+    if report is None or report.sites is None:
+        return None
+    found = (*_iter_checked_sites(entry, host), *filter(None, map(_judge_site, report.sites)))
+    if entry.offline or host.is_stalled:  # good news expires
+        silence = "is not tested, because its host does not report"
+        return tuple(
+            replace(one, state="unverified", detail=silence) if one.state == "verified" else one
+            for one in found
+        )
+    return found
+
+
+def _judge_site(site: SiteReport) -> wire.SiteProtection | None:
+    """Return None for a site that is neither required nor known to refuse or admit anybody."""
+    detail = sites.DESCRIPTIONS.get(cast("sites.Result", site.result), "")
+    if site.result == "enforced":
+        if site.is_overdue:
+            return wire.SiteProtection(site.site, "unverified", "has not been tested recently")
+        return wire.SiteProtection(site.site, "verified", detail)
+    if site.result == "public" and not site.is_required:
+        return wire.SiteProtection(site.site, "open", detail)
+    if site.result in sites.FAILURES and (site.is_required or site.result == "admits_revoked"):
+        return wire.SiteProtection(site.site, "faulty", detail)
+    return wire.SiteProtection(site.site, "unverified", detail) if site.is_required else None
+
+
+def _iter_checked_sites(entry: Deployment, host: HostReport) -> Iterator[wire.SiteProtection]:
+    """Yield the service's sites that ask the revocation check. Its host reports them as one."""
+    for url in host.check_sites:
+        with suppress(ValueError):  # the host's report is not validated
+            target = parse_tls_probe_target(url)
+            if list_server_names(url, entry.names) != [target.host]:
+                continue
+            label = f"{target.host}:{target.port}"
+            if host.has_verified_sites:
+                yield wire.SiteProtection(label, "verified", sites.DESCRIPTIONS["enforced"])
+            elif host.has_open_site:
+                detail = f"or another site of {entry.host} admits revoked clients"
+                yield wire.SiteProtection(label, "faulty", detail)
+            else:
+                detail = f"or another site of {entry.host} has not passed a recent test"
+                yield wire.SiteProtection(label, "unverified", detail)
+
+
+def _iter_alerts(
+    notifications: NotificationState, member_id: str, label: str
+) -> Iterator[wire.ServiceAlert]:
+    """People and a webhook may have got the same alert in two forms, which is yielded once."""
+    seen = set()
+    for row in notifications.ledger.list_outbox_entries(OUTBOX_ENTRIES_MAX):
+        notice = row.notice
+        about_id, labels = parse_service_subject(notice.key.partition(":")[2])
+        key = (notice.event, notice.at)
+        if about_id == member_id and label in labels.split(",") and key not in seen:
+            seen.add(key)
+            text = ": ".join(filter(None, (notice.summary, notice.detail)))[:TEXT_LENGTH_MAX]
+            yield wire.ServiceAlert(notice.at, text, is_fault=notice.severity != "info")

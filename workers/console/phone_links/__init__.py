@@ -1,0 +1,1 @@
+"""Links that take a key and its certificate to a phone, over a port that is open meanwhile."""

@@ -1,0 +1,119 @@
+"""One key on its way to a phone. It exists only in this process's memory.
+
+A renewal is issued when the phone fetches it. A link that nobody uses thus cannot replace the
+certificate that is still on the phone, even if this process is killed. A new device gets its
+certificate at once, so that it is listed, and ends with its owner's access.
+"""
+
+import asyncio
+import contextlib
+from typing import get_args
+
+from broker.common.certfiles import certificate_formats as formats
+from broker.common.errors import ConflictError, NotFoundError, NotPrimaryError
+from broker.wire import guests as wire
+from broker.wire.base import Ack
+from broker.wire.enrollment import IssuedCertificateChain
+from broker.wire.phone_link import CreatePhoneLinkBody
+from workers.shared.httpserver.routes import BrokerRequester, Caller, validate_request
+
+
+class Handover:
+    """The key, password and certificate of one link.
+
+    Attributes:
+        issued: The certificate, or None while a renewal has not been fetched.
+    """
+
+    def __init__(
+        self, broker: BrokerRequester, key: formats.PrivateKey, request: wire.IssueGuestCertificate
+    ) -> None:
+        self.password = formats.generate_pkcs12_password()
+        self.issued: IssuedCertificateChain | None = None
+        self._broker, self._key, self._request = broker, key, request
+        self._guest_id, self._file = "", b""
+        self._lock = asyncio.Lock()
+
+    @classmethod
+    async def prepare(
+        cls, broker: BrokerRequester, body: CreatePhoneLinkBody, caller: Caller
+    ) -> "Handover":
+        """Make the key, and raise now if the CA would refuse its certificate."""
+        known = await _find_device(broker, body.label)
+        if body.is_new_only and known and known.guest.not_after:
+            raise ConflictError(
+                f"there is already a device named {body.label}",
+                hint="choose another name, or renew that device on its own page",
+            )
+        key = await asyncio.to_thread(formats.generate_key, body.key_type or _get_key_type(known))
+        request = wire.IssueGuestCertificate(
+            body.label,
+            formats.build_csr(key, body.label),
+            body.names,
+            body.use or (None if known else "client"),
+            body.lifetime_s,
+            "made",
+            caller.operator,
+            own_guests_only=caller.lacks_admin_scope,
+            person=body.person,
+            file_format="p12",
+        )
+        validate_request(request)
+        handover = cls(broker, key, request)
+        if known is None:
+            result = await broker.ask(request, wire.GuestCertificateIssued)
+            handover._guest_id, handover.issued = result.guest.guest_id, result.issued
+        else:
+            handover._guest_id = known.guest.guest_id
+            with contextlib.suppress(NotPrimaryError):  # an older primary cannot check
+                await broker.ask(wire.CheckGuestIssue(request), Ack)
+        return handover
+
+    async def fetch_file(self) -> bytes:
+        """Return the PKCS #12 file, which is the same each time."""
+        label = self._request.label
+        async with self._lock:
+            known = await _find_device(self._broker, label)
+            if known is None or known.guest.guest_id != self._guest_id:
+                raise _build_revoked_error(label)
+            self.issued = self.issued or await self._renew()
+            self._file = self._file or await asyncio.to_thread(self._build_file, self.issued)
+        return self._file
+
+    async def discard(self) -> None:
+        """Revoke the certificate if nobody has it, so that its expiry raises no alert."""
+        async with self._lock:
+            if self.issued is not None and not self._file:
+                await self._revoke("its link was not used", self.issued.serial)
+
+    async def _renew(self) -> IssuedCertificateChain:
+        result = await self._broker.ask(self._request, wire.GuestCertificateIssued)
+        if result.is_new:  # it was revoked a moment ago, and must not come back
+            await self._revoke("it was revoked while its link was open")
+            raise _build_revoked_error(self._request.label)
+        return result.issued
+
+    async def _revoke(self, reason: str, serial: str = "") -> None:
+        request = wire.RevokeGuest(self._request.label, reason, self._request.operator, serial)
+        await self._broker.ask(request, Ack)
+
+    def _build_file(self, issued: IssuedCertificateChain) -> bytes:
+        label = self._request.label
+        return formats.build_pkcs12(issued, self._key, label, self.password, modern=False).content
+
+
+async def _find_device(broker: BrokerRequester, label: str) -> wire.GuestView | None:
+    with contextlib.suppress(NotFoundError):
+        view = await broker.ask(validate_request(wire.GetGuest(label)), wire.GuestView)
+        if view.guest.state == "active" and view.guest.label == label:
+            return view
+    return None
+
+
+def _get_key_type(device: wire.GuestView | None) -> wire.KeyType:
+    choices: tuple[wire.KeyType, ...] = get_args(wire.KeyType)
+    return next((one for one in choices if device and one == device.key_type), "p256")
+
+
+def _build_revoked_error(label: str) -> ConflictError:
+    return ConflictError(f"{label} has been revoked", hint="make a new link to add it again")

@@ -1,0 +1,85 @@
+"""The page of one host."""
+
+from urllib.parse import quote
+
+from msgspec.structs import replace
+
+from broker.common.display.reporters import describe_known_secrets
+from broker.common.errors import MalformedMessageError
+from broker.wire import roster as wire
+from broker.wire.access import AccessKind
+from broker.wire.base import Body
+from broker.wire.deployments import DeploymentsView, ListDeployments
+from broker.wire.ids import Text
+from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
+from workers.console.site.page_spec import Content, DashboardPageSpec
+from workers.console.site.render import make_redirect_response
+from workers.shared.httpserver.routes import (
+    BrokerRequester,
+    HTTPRequest,
+    HTTPResponse,
+    validate_request,
+)
+
+
+async def _build_member_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    view = await broker.ask(wire.GetMember(host=request.parameters["host"]), wire.MemberView)
+    is_revoked = view.member.state == "revoked"
+    revocation_status = (
+        await broker.ask(wire.GetRevocationPropagation(view.member.host), wire.RevocationAnswer)
+        if is_revoked
+        else None
+    )
+    listed = (
+        DeploymentsView(())
+        if is_revoked
+        else await broker.ask(ListDeployments(view.member.host), DeploymentsView)
+    )
+    return {
+        "member": view.member,
+        "certificates": view.certificates,
+        "reach": revocation_status,
+        "ca_key": view.ca_key,
+        "known_secrets": describe_known_secrets(view.member.host, view.alert_secrets),
+        "invite_pattern": view.invite_pattern,
+        "deployments": listed.deployments,
+        "entered": request.body.names if isinstance(request.body, MemberNamesForm) else (),
+        "added": (),
+        "person": await find_owner(request, broker, AccessKind.HOST, view.member.host),
+        "entered_owner": get_entered_owner(request),
+    }
+
+
+async def _set_owner(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
+    host = request.parameters["host"]
+    await set_owner(request, broker, AccessKind.HOST, host)
+    return make_redirect_response(f"/members/{quote(host, safe='')}")
+
+
+class MemberNamesForm(Body, frozen=True):
+    """The form that adds DNS names or IP addresses to a member's certificate."""
+
+    names: tuple[Text, ...] = ()
+
+
+async def _add_member_names(request: HTTPRequest, broker: BrokerRequester) -> Content:
+    names = request.get_typed_body(MemberNamesForm).names
+    if not names:
+        raise MalformedMessageError("no name was entered", hint="enter a DNS name or IP address")
+    change = wire.ChangeMemberSANs(request.parameters["host"], names, (), request.caller.operator)
+    await broker.ask(validate_request(change), wire.MemberView)
+    return {**await _build_member_page_context(request, broker), "entered": (), "added": names}
+
+
+MEMBER = DashboardPageSpec(
+    path="/members/{host}",
+    title="Host",
+    template="member.html",
+    compose=_build_member_page_context,
+)
+ADD_MEMBER_NAME = replace(
+    MEMBER, compose=_add_member_names, scope="admin", form=MemberNamesForm, retry=MEMBER
+)
+SET_OWNER = replace(
+    ADD_MEMBER_NAME, path="/members/{host}/owner", compose=_set_owner, form=OwnerForm
+)
