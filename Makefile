@@ -192,6 +192,7 @@ image: ## build the container image certmesh:local with Docker, Podman or Builda
 .PHONY: services
 services: ## download nginx, HAProxy, Caddy and other test programs (needs apt)
 	@sh contrib/services.sh
+	@sh contrib/axe.sh
 	@sh contrib/debs.sh docker.io docker-compose busybox-static
 
 .PHONY: networks

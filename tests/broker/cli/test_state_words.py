@@ -23,7 +23,7 @@ DEVICES = (
 PEOPLE = (Person("bob", "signed-in"), Person("eve", "signed-out"), Person("kim", "key"))
 HOST_VIEWS = ("host list", "host show {}", "status -v", "/members")
 DEVICE_VIEWS = ("device list", "device show {}", "/guests")
-PERSON_VIEWS = ("login list", "/people")
+PERSON_VIEWS = ("login list", "/sign-in")
 CERTIFICATE_VIEWS = ("cert list --all", "/certificates")
 
 

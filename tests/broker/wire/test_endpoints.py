@@ -21,7 +21,7 @@ from broker.wire.notifications import SendTestNotification
 from broker.wire.roster import GetMember
 from tests.support.sample_messages import REQUESTS, make_sample_message
 
-CALLER = {"operator": "ann", "own_guests_only": True, "by_token_or_session": True}
+CALLER = {"operator": "ann", "own_guests_only": True, "by_token_or_session": True, "by_page": True}
 WITH_BODY = [
     pytest.param(endpoint, id=f"{endpoint.method} {endpoint.path}")
     for endpoint in messages.ENDPOINTS

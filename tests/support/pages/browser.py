@@ -5,12 +5,16 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from playwright.sync_api import Browser, BrowserContext, Page, Request, sync_playwright
+import pytest
+from playwright.sync_api import Browser, BrowserContext, BrowserType, Page, Request, sync_playwright
 
+from tests.support.services.third_party_programs import DOWNLOAD_DIR
+
+AXE = DOWNLOAD_DIR / "axe.min.js"
 CHROMIUM = shutil.which("chromium") or ""
 
 
@@ -29,6 +33,21 @@ def launch_chromium(program: str | Path = CHROMIUM) -> Iterator[Browser]:
 def launch_chromium_with_certificate(
     home: Path, root: Path, pkcs12: Path, password: str, *arguments: str
 ) -> Iterator[BrowserContext]:
+    with sync_playwright() as playwright:
+        files = (home, root, pkcs12, password)
+        with closing(launch_profile(playwright.chromium, CHROMIUM, *files, *arguments)) as context:
+            yield context
+
+
+def launch_profile(
+    chromium: BrowserType,
+    program: str | Path,
+    home: Path,
+    root: Path,
+    pkcs12: Path,
+    password: str,
+    *arguments: str,
+) -> BrowserContext:
     """Launch Chromium in a new `home`, after importing a root and a client certificate.
 
     It presents the certificate to any site that asks, like a user who has chosen it before.
@@ -47,14 +66,31 @@ def launch_chromium_with_certificate(
         json.dumps({"profile": {"content_settings": {"exceptions": exceptions}}})
     )
     environment = {**os.environ, "HOME": str(home), "XDG_CONFIG_HOME": "", "XDG_DATA_HOME": ""}
-    with sync_playwright() as playwright:
-        context = playwright.chromium.launch_persistent_context(
-            profile, executable_path=CHROMIUM, env=environment, args=arguments
-        )
-        try:
-            yield context
-        finally:
-            context.close()
+    return chromium.launch_persistent_context(
+        profile, executable_path=program, env=environment, args=arguments
+    )
+
+
+def write_chromium_wrapper(path: Path, network_namespace: Path) -> Path:
+    """Write a program that starts Chromium on a lab host's network."""
+    path.write_text(f'#!/bin/sh\nexec nsenter --net={network_namespace} {CHROMIUM} "$@"\n')
+    path.chmod(0o755)
+    return path
+
+
+def check_appearance(page: Page, stem: Path) -> None:
+    """Save a picture in each theme. Fail if it scrolls sideways, or axe-core objects seriously."""
+    if not AXE.exists():
+        pytest.skip("axe-core is not installed (try make services)")
+    page.wait_for_load_state()
+    page.evaluate(AXE.read_text())
+    for scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=scheme)
+        page.screenshot(path=f"{stem}-{scheme}.png", full_page=True)
+        faults = page.evaluate("async () => (await axe.run()).violations")
+        serious = (one for one in faults if one["impact"] in {"serious", "critical"})
+        assert [(one["id"], one["nodes"][0]["html"]) for one in serious] == [], (stem, scheme)
+    assert page.evaluate("document.documentElement.scrollWidth") <= page.viewport_size["width"]
 
 
 class ErrorRecordingBrowserPage:

@@ -21,7 +21,12 @@ from broker.wire.roster import RevokeMember
 from broker.wire.watchdog import RestartProcess
 from tests.support.cli.guests import PRINTER
 from tests.support.cli.sample_views import NOW, sample_primary_entry, standby
-from tests.support.pages.browser import CHROMIUM, ErrorRecordingBrowserPage, launch_chromium
+from tests.support.pages.browser import (
+    CHROMIUM,
+    ErrorRecordingBrowserPage,
+    check_appearance,
+    launch_chromium,
+)
 from tests.support.pages.canned_broker_replies import (
     SampleMesh,
     SampleMeshSeenByMember,
@@ -53,8 +58,12 @@ PAGES = {
     "/issue?way=csr": "Issue a certificate",
     "/issue?way=acme": "Issue a certificate",
     "/trust": "Trust this CA",
-    "/people": "Sign-in is off",
-    "/access": "Who has access",
+    "/sign-in": "Sign-in is off",
+    "/people": "1 person",
+    "/access": "1 person",
+    "/people/ann": "ann",
+    "/phone": "Add a person",
+    "/deployments/postfix@mail": "postfix",
     "/guests": "2 devices",
     "/members": "12 hosts",
     "/processes": "heartbeat is slow to respond",
@@ -468,7 +477,7 @@ def test_200_hosts_leave_the_overview_short_and_can_be_searched(
         page.locator(f"#tabs a[href='{path}']").click()
         expect(page.locator("#stream")).to_have_text("live")
         page.get_by_role("searchbox").fill(words)
-        expect(page.locator("tbody a")).to_have_text(["host-99"])
+        expect(page.locator("tbody a[href^='/members']")).to_have_text(["host-99"])
 
 
 @pytest.mark.long
@@ -482,7 +491,9 @@ def test_service_is_listed_as_a_service_and_never_as_a_device(
     navigate_to_path(page, "/guests")
     expect(page.locator("tbody a")).to_have_text(["printer"])
     navigate_to_path(page, "/deployments")
-    expect(page.locator("td:first-child a")).to_have_attribute("href", "/guests/postfix%40mail")
+    expect(page.locator("td:first-child a")).to_have_attribute(
+        "href", "/deployments/postfix%40mail"
+    )
     expect(page.locator("#unused a")).to_have_text(["imap"])
 
 
@@ -576,7 +587,7 @@ def test_member_dashboard_shows_local_pages_and_points_to_primary(
     navigate_to_path(page, "/")
     expect(page.locator("#self")).to_contain_text("certmesh open on atlas")
     links = [tab.get_attribute("href") for tab in page.locator("#tabs a").all()]
-    assert links == ["/", "/deployments", "/trust", "/processes"]
+    assert links == ["/", "/deployments", "/trust"]
     assert not page.locator("#upcoming").count()
     navigate_to_path(page, "/certificates")
     expect(page.locator("main")).to_contain_text("certmesh open on atlas")
@@ -628,9 +639,38 @@ def test_failed_service_shows_on_every_page_that_lists_it(
         navigate_to_path(page, path)
         expect(page.locator("#problems")).to_contain_text(problem)
         assert "good" not in (page.locator(".headline").get_attribute("class") or "")
-    expect(page.locator("#deployments .tag.bad")).to_have_text("failed")
-    expect(page.locator("#deployments")).to_contain_text("reload step")
-    assert page.locator("main form").get_attribute("action") == "/guests/printer%40mail/revoke"
+    expect(page.locator("#about .tag.bad")).to_have_text("failed")
+    assert page.locator("details form").get_attribute("action") == "/guests/printer%40mail/revoke"
+
+
+@pytest.mark.long
+def test_overview_decides_a_request_and_lists_the_first_steps(page, dashboard_server, tmp_path):
+    steps = {"service": True, "trust": False, "alerts": False, "copy": False}
+    dashboard_server.mesh.checklist = steps
+    page.set_viewport_size(PHONE)
+    navigate_to_path(page, "/")
+    expect(page.locator("#checklist h2")).to_contain_text("1 of 4")
+    page.get_by_text("Send alerts somewhere").click()
+    check_appearance(page, tmp_path / "overview")
+    page.emulate_media(color_scheme="light")
+    page.get_by_role("button", name="Approve kitchen").click()
+    expect(page.locator("#requests")).to_be_hidden()
+    assert (page.evaluate("location.pathname"), dashboard_server.mesh.approvals[0].state) == (
+        "/",
+        "approved",
+    )
+
+
+@pytest.mark.long
+def test_feature_that_is_off_has_no_tab(page):
+    pages = {}
+    for path in ("/people", "/members", "/settings"):
+        navigate_to_path(page, path)
+        pages[path] = page.locator("#pages a").all_inner_texts()
+    assert pages["/people"] == ["People", "Devices"]
+    assert "SSH" in pages["/members"]
+    assert pages["/settings"] == ["General", "Trust", "Processes", "Hooks"]
+    expect(page.locator("#off a")).to_have_text(["Sign-in"])
 
 
 @pytest.mark.long

@@ -15,7 +15,12 @@ from playwright.sync_api import Page, expect
 from broker.wire.revocation_checks import CheckingNodesView
 from tests.support.lab import mesh
 from tests.support.lab.hosts import Lab, lab_skip_reason
-from tests.support.pages.browser import CHROMIUM, ErrorRecordingBrowserPage, launch_chromium
+from tests.support.pages.browser import (
+    CHROMIUM,
+    ErrorRecordingBrowserPage,
+    launch_chromium,
+    write_chromium_wrapper,
+)
 from tests.support.polling import eventually
 from tests.support.services import proxies
 from tests.support.services.third_party_programs import find_program_or_skip_test
@@ -53,9 +58,8 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
 @pytest.fixture
 def page(lab: Lab, tmp_path: Path) -> Iterator[Page]:
     """A logged-in browser on the network of atlas."""
-    atlas, wrapper = lab.host("atlas"), tmp_path / "chromium"
-    wrapper.write_text(f'#!/bin/sh\nexec nsenter --net={atlas.network_namespace} {CHROMIUM} "$@"\n')
-    wrapper.chmod(0o755)
+    atlas = lab.host("atlas")
+    wrapper = write_chromium_wrapper(tmp_path / "chromium", atlas.network_namespace)
     expect.set_options(timeout=WAIT_S * 1000)
     with launch_chromium(wrapper) as browser:
         tab = ErrorRecordingBrowserPage(browser.new_page(viewport={"width": WIDTH, "height": 780}))
@@ -65,15 +69,16 @@ def page(lab: Lab, tmp_path: Path) -> Iterator[Page]:
         assert tab.problems == []
 
 
-def open_access_page(page: Page) -> None:
-    page.locator("#tabs").get_by_role("link", name="Devices").click()
-    page.get_by_role("link", name="Access", exact=True).click()
+def open_people_page(page: Page) -> None:
+    page.locator("#tabs").get_by_role("link", name="People").click()
 
 
 def add_phone(page: Page, person: str, directory: Path) -> Path:
     """Add a person's phone, and return a PEM file with the downloaded key and chain."""
-    open_access_page(page)
-    page.get_by_role("link", name="Add a device").click()
+    open_people_page(page)
+    page.get_by_role("link", name="Add a person").click()
+    page.get_by_role("link", name="issue files instead").click()
+    page.get_by_label("Use").select_option("client")
     page.get_by_label("Device", exact=True).fill(f"phone-{person}")
     page.get_by_label("Owner").fill(person)
     page.get_by_label("Format").select_option("p12")
@@ -118,10 +123,11 @@ def test_report_names_the_cut_off_proxy_and_the_other_phone_keeps_working(
     )
     lab.isolate_host("birch")
 
-    open_access_page(page)
-    expect(page.get_by_role("region", name="bob")).to_contain_text("phone-bob")
+    open_people_page(page)
+    expect(page.get_by_role("row").filter(has_text="bob")).to_contain_text("phone-bob")
     assert_fits(page, tmp_path / "access.png")
-    page.get_by_role("link", name="End access of anna").click()
+    page.get_by_role("link", name="anna", exact=True).click()
+    page.get_by_role("link", name="End access").click()
     expect(page.locator("#plan")).to_contain_text("phone-anna")
     assert "bob" not in page.content()
     assert_fits(page, tmp_path / "plan.png")

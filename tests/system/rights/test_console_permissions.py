@@ -233,6 +233,7 @@ def test_dashboard_permissions_match_table(console_callers: ConsoleCallers) -> N
         console_callers.node.paths,
         apis_by_file_name()["openapi.json"][1],
         Mock(),
+        Mock(),
     )
     routes = {format_route_label(route): route for route in site.routes()}
     assert diff_routes_against_table(table, routes) == ([], [])

@@ -326,7 +326,7 @@ def test_page_escapes_names_and_never_echoes_request_headers(site: Site) -> None
     page = render_page(site.ca, chain, "Android stranger", "stranger.example:7647")
     assert "stranger" not in page
     assert "<b>home" not in page.replace("<b>home root", "")
-    assert re.findall(r'<details id="(\w+)" open', page) == ["android"]
+    assert re.findall(r"<h2>Steps for (.*?)</h2>", page) == ["Android"]
     link = urllib.parse.urlsplit(re.search(r'id="test"[^>]*href="(.*?)"', page)[1])
     leaf = x509.load_pem_x509_certificates(chain)[0]
     names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value

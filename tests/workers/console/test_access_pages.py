@@ -5,7 +5,7 @@ import re
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import pytest
 from cryptography import x509
@@ -64,7 +64,6 @@ def test_only_confirmed_access_ends_and_the_rest_is_named(site: PermanentDashboa
     add_device(site, "anna-tv")
     add_device(site, "anna-watch")
     plan = fetch(site, admin, "/access/end?name=anna")
-    assert "token revoke deploy" in plan
     offered = re.findall(r'name="confirmed" value="(.*?)"', plan)
     add_device(site, "later", "anna")
 
@@ -73,14 +72,35 @@ def test_only_confirmed_access_ends_and_the_rest_is_named(site: PermanentDashboa
 
     labels = ("pixel", "anna-tv", "anna-watch", "later")
     assert [*filter(site.broker.ledger.find_active_guest_by_label, labels)] == ["anna-tv", "later"]
-    for remaining in ("/guests/anna-tv", "/guests/later", "token revoke deploy"):
+    assert ">deploy<" not in fetch(site, admin, "/people/anna")
+    for remaining in ("/guests/anna-tv", "/guests/later"):
         assert remaining in page.partition('id="report"')[2]
 
 
-def test_form_cannot_end_a_token(site: PermanentDashboard) -> None:
-    admin = site.grant("alice", "admin")
-    fetch(site, admin, END_ANNA, confirmed="token:deploy")
-    assert "API token, " in fetch(site, admin, "/access?q=deploy")
+def test_only_an_admin_sees_and_ends_a_token(site: PermanentDashboard) -> None:
+    admin, reader = site.grant("alice", "admin"), site.grant("carol", "read")
+    fetch(site, reader, END_ANNA, 403, confirmed="token:deploy")
+    assert "anna" not in fetch(site, reader, "/people")
+    assert ">deploy<" in fetch(site, admin, "/people/anna")
+
+
+def test_markup_in_a_name_stays_text(site: PermanentDashboard) -> None:
+    admin, name = site.grant("alice", "admin"), 'a"><img src=x>'
+    add_device(site, "pixel", name)
+    query = urlencode({"name": name, "person": name})
+    for path in ("/people", f"/people/{quote(name)}", f"/phone?{query}", f"/access/end?{query}"):
+        page = fetch(site, admin, path)
+        assert ("&lt;img src=x&gt;" in page, "<img src=x" in page) == (True, False), path
+
+
+def test_person_page_starts_with_what_expires_next(site: PermanentDashboard) -> None:
+    add_device(site, "pixel", "anna")
+    request = IssueGuestCertificate(
+        "tablet", make_csr("t"), (), "client", 86_400, operator="ann", person="anna"
+    )
+    site.broker.ask(Service.CONSOLE, request, GuestCertificateIssued)
+    page = fetch(site, site.grant("alice", "admin"), "/people/Anna")
+    assert "Expires next: the device tablet" in page
 
 
 def test_device_gets_an_owner_once(site: PermanentDashboard) -> None:
@@ -89,8 +109,9 @@ def test_device_gets_an_owner_once(site: PermanentDashboard) -> None:
     assert 'id="owner"' in fetch(site, admin, "/guests/pixel")
     assert 'id="owner"' not in fetch(site, admin, "/guests/pixel", person="anna")
     fetch(site, admin, "/guests/pixel", 403, person="bob")
-    assert "/guests/pixel" in fetch(site, admin, "/access?q=anna")
-    assert "/guests/pixel" not in fetch(site, admin, "/access?q=bob")
+    assert "/guests/pixel" in fetch(site, admin, "/people/anna")
+    assert "/people/anna" in fetch(site, admin, "/access?q=pixel")
+    assert "/people/anna" not in fetch(site, admin, "/access?q=bob")
 
 
 @pytest.mark.parametrize("key_type", ["p256", "p384", "rsa2048", "rsa3072"])
@@ -169,10 +190,9 @@ def test_access_of_somebody_else_is_shown_with_its_owner(site: PermanentDashboar
         assert re.findall(r"owned by ([\w@.]+)", page) == ["bob", "anna@example.org"]
 
 
-def test_similar_token_gets_a_command_instead_of_a_checkbox(site: PermanentDashboard) -> None:
+def test_similar_token_gets_a_checkbox(site: PermanentDashboard) -> None:
     plan = fetch(site, site.grant("alice", "admin"), "/access/end?name=anna@example.org")
-    assert "token revoke deploy" in plan
-    assert 'name="confirmed"' not in plan
+    assert 'type="checkbox" name="confirmed" value="token%3Adeploy"' in plan
 
 
 def test_misspelled_dry_run_is_refused() -> None:

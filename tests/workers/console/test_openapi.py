@@ -142,6 +142,8 @@ NON_IDEMPOTENT_ROUTES = {
     ("POST", "/v1/enrollment/totp/rotate"),
     ("POST", "/v1/dashboard/open"),
     ("POST", "/v1/hooks/test"),
+    ("POST", "/v1/links"),
+    ("POST", "/v1/links/{id}/close"),
     ("POST", "/v1/settings/shared"),
     ("POST", "/v1/settings/reload"),
 }

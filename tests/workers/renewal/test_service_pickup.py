@@ -7,6 +7,7 @@ import pytest
 from broker.common.deploy.service import SOURCE_KEYS_DIR
 from broker.common.units import HOUR_S
 from broker.server.rules.pki.authority import der_to_pem
+from broker.wire.deployments import ServiceRenewal
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.pki.factories import create_test_ca
 from tests.support.pki.public_ca import NAME, PublicCA
@@ -210,3 +211,12 @@ def test_name_of_another_server_is_not_among_those_to_probe(site):
     site.run()
     store = KeylessStore(site.harness.directory, "wiki", site.source.names)
     assert store.load_live_certificate().sans == (NAME,)
+
+
+def test_request_from_a_dashboard_is_answered_with_its_result(site):
+    site.renew()
+    site.run()
+    second, harness = site.renew(), site.harness
+    asked = (ServiceRenewal("wiki", "ab"), ServiceRenewal("unknown", "cd"))
+    harness.services.maintain(harness.sign_service_csr, lambda: 0.667, take_renewals=lambda: asked)
+    assert (harness.report.answered, harness.report.serial) == ("ab", second.serial)

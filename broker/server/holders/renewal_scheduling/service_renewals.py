@@ -36,11 +36,11 @@ def request_service_renewal(
     node, host, label = renewal.node, request.host, request.label
     node.require_active_primary_role()
     member = renewal.ledger.member_by_host(host)
+    if member and (obstacle := find_obstacle(node, member, caller.now)):
+        raise ConflictError(obstacle, hint=f"on {host}: certmesh cert renew {label}")
     report = node.deployments.find_report(member.member_id, label) if member else None
     if member is None or report is None:
         raise NotFoundError(f"{host} reports no service {label}", hint="certmesh status")
-    if obstacle := find_obstacle(node, member, caller.now):
-        raise ConflictError(obstacle, hint=f"on {host}: certmesh cert renew {label}")
     last = get_progress(renewal, member.member_id, label, caller.now)
     if last is not None and last.state == "waiting":
         return Ack()

@@ -11,9 +11,9 @@ from broker.wire.base import Reply
 from broker.wire.dashboard import GrantDashboardAccess
 from broker.wire.end_access import EndAccess
 from broker.wire.enforcement import AccessView, ListAccess
-from broker.wire.fact_levels import ROOT_KEY_LEVEL
+from broker.wire.fact_levels import OWNERS_LEVEL, ROOT_KEY_LEVEL
 from broker.wire.failover import ListMergeConflictReviews
-from broker.wire.guests import IssueGuestCertificate, RevokeGuest
+from broker.wire.guests import AuthorizeServiceCertificate, IssueGuestCertificate, RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.ssh import RevokeSSHUser, SignSSHUserKey
 from broker.wire.tokens import CreateToken
@@ -266,3 +266,103 @@ def test_grant_with_exactly_an_owners_name_is_listed_as_theirs(atlas):
     add_grant(atlas, "anna")
     add_grant(atlas, "anna-laptop")
     assert list_owners(atlas) == {"pixel": "anna", "anna": "anna", "anna-laptop": ""}
+
+
+@pytest.fixture
+def office(make_mesh):
+    """A mesh in which anna owns the host `nas`, which has the service `db`."""
+    mesh = make_mesh("birch", "nas", "anna")
+    grant = AuthorizeServiceCertificate("db", (), "client", "nas", "op")
+    mesh["atlas"].ask(Service.CONSOLE, grant, Reply)
+    set_owner(mesh["atlas"], "nas", "anna")
+    return mesh
+
+
+def list_hosts(node):
+    return {host for _, host in node.broker.ledger.list_active_member_ids_and_hosts()}
+
+
+@pytest.mark.parametrize("primary", ["atlas", pytest.param("birch", marks=pytest.mark.long)])
+def test_owned_host_ends_with_its_services_and_a_namesake_stays(office, primary):
+    if primary == "birch":
+        office.nominate_standby("birch")
+        office.run(3_000)
+        stop_primary_and_await_failover(office)
+    assert list_owners(office[primary]) == {"nas": "anna", "db@nas": "anna"}
+    answer = end_access(office[primary], "anna")
+    assert [one.key for one in answer.ended] == ["service:db@nas", "host:nas"]
+    assert (answer.problems, list_hosts(office[primary])) == ((), {"atlas", "birch", "anna"})
+    assert not end_access(office[primary], "anna").changed
+
+
+@pytest.mark.parametrize(
+    ("person", "options"),
+    [
+        ("anna", {"by_token_or_session": True}),
+        ("anna", {"keep": ("nas",)}),
+        ("anna", {"confirmed": ("service:db@nas", "host:anna")}),
+        ("bob", {"also": ("anna", "nas")}),
+        ("nas", {}),
+    ],
+)
+def test_host_ends_only_with_its_owner_and_never_for_a_token(office, person, options):
+    assert end_access(office["atlas"], person, **options).ended == ()
+    assert list_owners(office["atlas"]) == {"nas": "anna", "db@nas": "anna"}
+
+
+def test_service_cannot_be_kept_without_its_host(office):
+    with pytest.raises(ConflictError, match="ends with its host"):
+        end_access(office["atlas"], "anna", keep=("db@nas",))
+    assert "nas" in list_hosts(office["atlas"])
+
+
+def test_key_holder_neither_gets_an_owner_nor_ends_with_one(office):
+    office.nominate_standby("nas")
+    for host in ("atlas", "nas"):
+        with pytest.raises(ConflictError, match="must not end"):
+            set_owner(office["atlas"], host, "bob")
+    answer = end_access(office["atlas"], "anna")
+    assert (answer.ended, {one.name for one in answer.servers}) == ((), {"anna", "nas"})
+
+
+def test_only_a_page_or_the_command_line_gives_a_host_an_owner(office):
+    def choose(host, **caller):
+        request = SetOwner(AccessKind.HOST, host, "bob", "op", by_token_or_session=True, **caller)
+        return office["atlas"].ask(Service.CONSOLE, request, OwnerChange).changed
+
+    for host, caller in (("birch", {}), ("nas", {"by_page": True})):
+        with pytest.raises(ForbiddenError):
+            choose(host, **caller)
+    assert choose("birch", by_page=True)
+
+
+def test_token_with_the_name_of_a_host_needs_no_kind(office):
+    add_token(office["atlas"], "nas")
+    set_owner(office["atlas"], "nas", "bob")
+    assert find(office["atlas"], "bob") == {"nas": "owned"}
+    assert find(office["atlas"], "anna")["db@nas"] == "owned"
+
+
+def test_host_gets_no_owner_while_a_standby_would_overlook_it(office):
+    office.nominate_standby("birch")
+    office.levels["birch"] = OWNERS_LEVEL
+    office.run(20_000)
+    with pytest.raises(ConflictError, match="older release"):
+        set_owner(office["atlas"], "anna", "anna")
+
+
+@pytest.mark.long
+def test_merge_reports_a_host_that_an_ending_missed(office):
+    office.nominate_standby("birch")
+    atlas, birch = office["atlas"], office["birch"]
+    office.run(3_000)
+    office.partition("atlas", "birch")
+    set_owner(atlas, "anna", "carl")
+    atlas.down = True
+    office.run(120_000, until=lambda: office.is_active_primary(birch))
+    end_access(birch, "carl")
+    atlas.down = False
+    office.cuts.clear()
+    office.run(15_000)
+    (review,) = birch.ask(Service.CONSOLE, ListMergeConflictReviews(), Reply).reviews
+    assert review.todo[0].endswith("certmesh host revoke anna")

@@ -1,4 +1,4 @@
-"""The dashboard's People page and the trust page, in front of a real broker."""
+"""The dashboard's sign-in page and the trust page, in front of a real broker."""
 
 import asyncio
 from pathlib import Path
@@ -84,8 +84,8 @@ def test_person_is_blocked_and_unblocked_in_a_browser(make_mesh: MakeMesh, tmp_p
         page = ErrorRecordingBrowserPage(browser.new_page()).page
         expect.set_options(timeout=60_000)
         page.goto(link.url)
-        page.get_by_role("link", name="Devices and people").click()
-        page.get_by_role("link", name="People", exact=True).click()
+        page.get_by_role("link", name="Settings").click()
+        page.get_by_role("link", name="Sign-in", exact=True).click()
         row = page.get_by_role("row").filter(has_text=ALICE)
         expect(row).to_contain_text("root on atlas")
         expect(page.locator("#rules")).to_contain_text("<b>carol</b>")

@@ -1,0 +1,152 @@
+"""What the dashboard learns about one service, and how it has a host renew it."""
+
+import pytest
+from msgspec.structs import replace
+
+from broker.common.errors import ConflictError, NotFoundError
+from broker.common.units import DAY_S
+from broker.wire.base import Ack
+from broker.wire.checklist import ChecklistView, DismissChecklist, GetChecklist
+from broker.wire.deployments import SiteReport, SourceReport
+from broker.wire.fact_levels import OWNERS_LEVEL
+from broker.wire.ids import Service
+from broker.wire.replacement import ServiceSetup
+from broker.wire.service_page import (
+    GetService,
+    RequestServiceRenewal,
+    ServiceRenewalsView,
+    ServiceView,
+    TakeServiceRenewals,
+)
+from tests.support.mesh.deployment_reports import issue, report
+from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
+from tests.support.mesh.notification_helpers import mesh_with_notifications
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def mesh(home):
+    with mesh_with_notifications(home, "birch", "nas") as opened:
+        yield opened
+
+
+def show(mesh, host="nas"):
+    return mesh.primary().ask(Service.CONSOLE, GetService(host, "wiki"), ServiceView)
+
+
+def click(mesh, host="nas", label="wiki"):
+    mesh.primary().ask(Service.CONSOLE, RequestServiceRenewal(host, label, "ann"), Ack)
+
+
+def take(mesh, host="nas"):
+    mesh.run(15_000)
+    return mesh[host].ask(Service.RENEWAL, TakeServiceRenewals(), ServiceRenewalsView).renewals
+
+
+@pytest.mark.parametrize("host", ["nas", "atlas"])
+@pytest.mark.parametrize(
+    ("change", "state"),
+    [
+        ({"serial": "ab"}, "renewed"),
+        ({"detail": "no such unit"}, "failed"),
+        ({"source": SourceReport("/a.crt")}, "unchanged"),
+    ],
+)
+def test_host_gets_a_request_once_and_its_answer_is_shown(mesh, host, change, state):
+    report(mesh, deployed := issue(mesh, host), host=host)
+    click(mesh, host)
+    (asked,) = take(mesh, host)
+    click(mesh, host)
+    assert (take(mesh, host), show(mesh, host).renewal.state) == ((), "waiting")
+    report(mesh, replace(deployed, answered=asked.request_id, **change), host=host)
+    assert show(mesh, host).renewal.state == state
+    report(mesh, deployed, host=host)
+    assert (take(mesh, host), show(mesh, host).renewal.state) == ((), state)
+
+
+def test_host_that_returns_late_reloads_nothing(mesh):
+    report(mesh, replace(issue(mesh), sites=(SiteReport("wiki:443", "enforced"),)))
+    click(mesh)
+    mesh["nas"].down = True
+    mesh.run(660_000)
+    view = show(mesh)
+    assert (view.renewal.state, view.sites[0].state) == ("unanswered", "unverified")
+    with pytest.raises(ConflictError, match="offline"):
+        click(mesh)
+    mesh["nas"].down = False
+    assert take(mesh) == ()
+
+
+def test_older_host_and_unknown_service_are_refused(mesh):
+    report(mesh, issue(mesh))
+    with pytest.raises(NotFoundError):
+        click(mesh, label="other")
+    mesh.levels["nas"] = OWNERS_LEVEL
+    mesh.run(20_000)
+    with pytest.raises(ConflictError, match="older release"):
+        click(mesh)
+
+
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_request_works_with_an_older_standby_and_after_a_failover(mesh, has_failover):
+    mesh.nominate_standby("birch")
+    report(mesh, issue(mesh))
+    if has_failover:
+        mesh.run(15_000)
+        stop_primary_and_await_failover(mesh)
+    else:
+        mesh.levels["birch"] = OWNERS_LEVEL
+    mesh.run(20_000)
+    click(mesh)
+    assert [one.label for one in take(mesh)] == ["wiki"]
+
+
+@pytest.mark.parametrize(
+    ("site", "states"),
+    [
+        (SiteReport("a:1", "enforced", is_required=True), ["verified"]),
+        (SiteReport("a:1", "enforced", is_required=True, is_overdue=True), ["unverified"]),
+        (SiteReport("a:1", "untested", is_required=True), ["unverified"]),
+        (SiteReport("a:1", "public", is_required=True), ["faulty"]),
+        (SiteReport("a:1", "admits_revoked"), ["faulty"]),
+        (SiteReport("a:1", "public"), ["open"]),
+        (SiteReport("a:1", "untested"), []),
+    ],
+)
+def test_site_is_verified_only_by_a_recent_refusal(mesh, site, states):
+    report(mesh, replace(issue(mesh), sites=(site,)))
+    assert [one.state for one in show(mesh).sites] == states
+
+
+def test_page_has_the_line_and_only_the_alerts_of_its_service(mesh):
+    wiki = replace(issue(mesh), place="/a b", setup=ServiceSetup(has_copies=True, units=("w",)))
+    other = issue(mesh, label="other")
+    for service in (wiki, other):
+        failed = replace(service, state="failed", step="reload", detail=f"{service.label} broke")
+        report(mesh, *(failed if one is service else one for one in (wiki, other)))
+        mesh.run(120_000)
+    view = show(mesh)
+    assert view.add_line.command == (
+        "certmesh cert add wiki --name wiki.home.arpa --to '/a b' --reload w"
+    )
+    (fault,) = (one.text for one in view.alerts if one.is_fault)
+    assert "wiki broke" in fault
+
+
+def list_steps(mesh):
+    return mesh["atlas"].ask(Service.CONSOLE, GetChecklist(), ChecklistView).steps
+
+
+def test_first_steps_tick_themselves_until_they_are_dismissed(mesh):
+    assert list_steps(mesh) == {"service": False, "trust": False, "alerts": True, "copy": False}
+    report(mesh, issue(mesh))
+    mesh.nominate_standby("birch")
+    assert list_steps(mesh) == {"service": True, "trust": False, "alerts": True, "copy": True}
+    mesh["atlas"].ask(Service.CONSOLE, DismissChecklist(), Ack)
+    assert list_steps(mesh) == {}
+
+
+def test_mesh_that_is_not_new_has_no_first_steps(mesh):
+    mesh.clock.advance(31 * DAY_S * 1000)
+    assert list_steps(mesh) == {}
