@@ -37,7 +37,8 @@ class PhoneLink(RedactedRepr, Message, frozen=True, tag="phone-link"):
 
     `roots` start with the current one. `sent_to` are the first addresses that fetched the file.
     `error` says why the last attempt to fetch it failed. `serial` and `not_after` are set once
-    there is a certificate, which for a renewal is at the first fetch.
+    there is a certificate, which for a renewal is at the first fetch. `earlier_until` is the
+    expiry of the certificate that the device already had, which stays valid.
     """
 
     link_id: Hex
@@ -46,7 +47,7 @@ class PhoneLink(RedactedRepr, Message, frozen=True, tag="phone-link"):
     password: Text
     roots: tuple[LinkedRoot, ...]
     expires_at: UnixSeconds
-    is_renewal: bool
+    earlier_until: UnixSeconds | None
     sent_to: tuple[Text, ...] = ()
     error: Text = ""
     serial: Hex = ""

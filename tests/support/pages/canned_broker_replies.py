@@ -28,6 +28,7 @@ from broker.wire.authority import GetCAInfo
 from broker.wire.backup import ListBackups
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.checklist import ChecklistView, FirstStep, GetChecklist
+from broker.wire.dashboard import DashboardGrants, ListDashboardGrants
 from broker.wire.deployments import Deployment, DeploymentsView, ListDeployments
 from broker.wire.enforcement import (
     AccessView,
@@ -229,6 +230,7 @@ class SampleMesh:
             GetRevocationReport: lambda _request: RevocationReport(ENFORCEMENT),
             ListAccess: lambda _request: AccessView(()),
             GetChecklist: lambda _request: ChecklistView(self.checklist),
+            ListDashboardGrants: lambda _request: DashboardGrants(()),
             GetService: self._get_service,
             ListPeople: lambda _request: PeopleView(None, (), ()),
             GetGuest: lambda _request: self.guest_view,

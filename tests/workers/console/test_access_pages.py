@@ -200,3 +200,17 @@ def test_misspelled_dry_run_is_refused() -> None:
     assert decode_json_body(b'{"dry_run": true}', body).dry_run
     with pytest.raises(MalformedMessageError, match="dry-run"):
         decode_json_body(b'{"dry-run": true}', body)
+
+
+def test_replaced_phone_can_be_revoked_on_its_page(site):
+    earlier, current = add_device(site, "pixel"), add_device(site, "pixel")
+    page = fetch(site, site.grant("alice", "admin"), "/guests/pixel")
+    assert re.findall(r'href="/certificates/(\w+)/revoke"', page) == [earlier] != [current]
+
+
+def test_suggested_device_name_is_valid_and_free(site):
+    add_device(site, "zoe-o-muller-phone")
+    page = fetch(
+        site, site.grant("alice", "admin"), "/phone?" + urlencode({"person": "Zoë O Müller"})
+    )
+    assert 'placeholder="zoe-o-muller-phone-2"' in page

@@ -11,8 +11,10 @@ from typing import get_args
 
 from broker.common.certfiles import certificate_formats as formats
 from broker.common.errors import ConflictError, NotFoundError, NotPrimaryError
+from broker.common.units import UnixSeconds
 from broker.wire import guests as wire
 from broker.wire.base import Ack
+from broker.wire.dashboard import DashboardGrants, ListDashboardGrants
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.phone_link import CreatePhoneLinkBody
 from workers.shared.httpserver.routes import BrokerRequester, Caller, validate_request
@@ -23,6 +25,7 @@ class Handover:
 
     Attributes:
         issued: The certificate, or None while a renewal has not been fetched.
+        earlier_until: When the certificate that the device has now expires, if it has one.
     """
 
     def __init__(
@@ -30,6 +33,7 @@ class Handover:
     ) -> None:
         self.password = formats.generate_pkcs12_password()
         self.issued: IssuedCertificateChain | None = None
+        self.earlier_until: UnixSeconds | None = None
         self._broker, self._key, self._request = broker, key, request
         self._guest_id, self._file = "", b""
         self._lock = asyncio.Lock()
@@ -39,11 +43,16 @@ class Handover:
         cls, broker: BrokerRequester, body: CreatePhoneLinkBody, caller: Caller
     ) -> "Handover":
         """Make the key, and raise now if the CA would refuse its certificate."""
-        known = await _find_device(broker, body.label)
+        known = await find_device(broker, body.label)
         if body.is_new_only and known and known.guest.not_after:
             raise ConflictError(
                 f"there is already a device named {body.label}",
                 hint="choose another name, or renew that device on its own page",
+            )
+        if known and await has_dashboard_grant(broker, body.label):
+            raise ConflictError(
+                f"{body.label} logs in to the dashboard, which a certificate from a link could not",
+                hint=f"certmesh dashboard grant {body.label} -o FILE.p12",
             )
         key = await asyncio.to_thread(formats.generate_key, body.key_type or _get_key_type(known))
         request = wire.IssueGuestCertificate(
@@ -64,7 +73,7 @@ class Handover:
             result = await broker.ask(request, wire.GuestCertificateIssued)
             handover._guest_id, handover.issued = result.guest.guest_id, result.issued
         else:
-            handover._guest_id = known.guest.guest_id
+            handover._guest_id, handover.earlier_until = known.guest.guest_id, known.guest.not_after
             with contextlib.suppress(NotPrimaryError):  # an older primary cannot check
                 await broker.ask(wire.CheckGuestIssue(request), Ack)
         return handover
@@ -73,7 +82,7 @@ class Handover:
         """Return the PKCS #12 file, which is the same each time."""
         label = self._request.label
         async with self._lock:
-            known = await _find_device(self._broker, label)
+            known = await find_device(self._broker, label)
             if known is None or known.guest.guest_id != self._guest_id:
                 raise _build_revoked_error(label)
             self.issued = self.issued or await self._renew()
@@ -102,7 +111,14 @@ class Handover:
         return formats.build_pkcs12(issued, self._key, label, self.password, modern=False).content
 
 
-async def _find_device(broker: BrokerRequester, label: str) -> wire.GuestView | None:
+async def has_dashboard_grant(broker: BrokerRequester, label: str) -> bool:
+    """A grant belongs to one certificate, so only `dashboard grant` can renew such a device."""
+    grants = (await broker.ask(ListDashboardGrants(), DashboardGrants)).grants
+    return any(one.person == label and one.state in {"active", "expired"} for one in grants)
+
+
+async def find_device(broker: BrokerRequester, label: str) -> wire.GuestView | None:
+    """Return the active device with this label."""
     with contextlib.suppress(NotFoundError):
         view = await broker.ask(validate_request(wire.GetGuest(label)), wire.GuestView)
         if view.guest.state == "active" and view.guest.label == label:

@@ -128,7 +128,7 @@ class PhoneLinks:
             password=handover.password,
             roots=tuple(LinkedRoot(one.sha256, one.sha1) for one in page.list_fingerprints()),
             expires_at=UnixSeconds(wall_clock_s() + LINK_TTL_S),
-            is_renewal=handover.issued is None,
+            earlier_until=handover.earlier_until,
         )
         link = _Link(_add_certificate(view, handover), caller.operator, secret, handover, page)
         self._links[view.link_id] = link

@@ -15,6 +15,7 @@ from broker.wire.guests import (
     ListGuests,
     get_service_name,
 )
+from workers.console.phone_links.handover import has_dashboard_grant
 from workers.console.site.owners import OwnerForm, find_owner, get_entered_owner, set_owner
 from workers.console.site.page_spec import Content, DashboardPageSpec
 from workers.console.site.render import make_redirect_response
@@ -65,6 +66,7 @@ async def _build_guest_page_context(
         "view": view,
         "guest": guest,
         "person": owner,
+        "has_grant": guest.state == "active" and await has_dashboard_grant(broker, guest.label),
         "entered": get_entered_owner(request),
         "section": "/deployments" if guest.host else "/guests",
         "probe_problems": PROBE_PROBLEMS,

@@ -38,8 +38,10 @@ class Person(NamedTuple):
 
 
 async def _list_people(request: HTTPRequest, broker: BrokerRequester) -> Content | HTTPResponse:
-    if request.caller.lacks_admin_scope or request.query.keys() & {"after", "block", "report"}:
-        return make_redirect_response(f"/sign-in?{urlencode(request.query)}")  # its former address
+    if request.query.keys() & {"after", "block", "report"}:  # that page had this address
+        return make_redirect_response(f"/sign-in?{urlencode(request.query)}")
+    if request.caller.lacks_admin_scope:
+        return make_redirect_response("/guests")
     view = await broker.ask(wire.ListOwners(), wire.OwnersView)
     people = [Person.collect(*group) for group in groupby(view.access, lambda one: one.person)]
     shown = [p for p in people if matches_search(request, p.name, *(a.name for a in p.access))]

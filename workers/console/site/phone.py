@@ -1,14 +1,17 @@
 """The pages that take a certificate to a phone with a QR code."""
 
 import re
+import unicodedata
 
 from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
 from broker.wire.access import Person
 from broker.wire.base import Body
+from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Text
 from broker.wire.phone_link import CreatePhoneLinkBody
+from workers.console.phone_links.handover import find_device
 from workers.console.phone_links.routes import LoadLinks
 from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm
 from workers.console.site.render import make_redirect_response
@@ -20,6 +23,7 @@ from workers.shared.httpserver.routes import (
 )
 
 STEM_LENGTH_MAX = 50
+SUFFIXES = ("", *(f"-{number}" for number in range(2, 10)))
 
 
 class PhoneForm(Body, frozen=True):
@@ -29,21 +33,34 @@ class PhoneForm(Body, frozen=True):
     person: Person = ""
 
 
-def _suggest_label(person: str) -> str:
-    words = re.findall(r"[a-z0-9]+", person.partition("@")[0].lower())
-    return "-".join(words)[:STEM_LENGTH_MAX].rstrip("-") + "-phone" if words else ""
+def _make_label(text: str) -> str:
+    """Turn "Zoë's iPhone" into `zoes-iphone`."""
+    if is_dns_name(text.lower()):
+        return text.lower()
+    letters = re.sub(r"['\u2019\u0300-\u036f]", "", unicodedata.normalize("NFKD", text.casefold()))
+    return "-".join(re.findall(r"[a-z0-9]+", letters))[:STEM_LENGTH_MAX].rstrip("-")
 
 
-async def _show_form(request: HTTPRequest, _broker: BrokerRequester) -> Content:
+async def _suggest_label(broker: BrokerRequester, person: str) -> str:
+    """Return a name after the owner that no device has, or ""."""
+    stem = _make_label(f"{person.partition('@')[0]} phone") if person else ""
+    for suffix in SUFFIXES if stem else ():
+        if await find_device(broker, stem + suffix) is None:
+            return stem + suffix
+    return ""
+
+
+async def _show_form(request: HTTPRequest, broker: BrokerRequester) -> Content:
     person = request.query.get("person", "")
     form = request.body if isinstance(request.body, PhoneForm) else PhoneForm(person=person)
-    return {"form": form, "is_known": bool(person), "suggestion": _suggest_label(form.person)}
+    suggestion = await _suggest_label(broker, form.person)
+    return {"form": form, "is_known": bool(person), "suggestion": suggestion}
 
 
 def build_phone_page_specs(load_links: LoadLinks) -> tuple[DashboardPageSpec, ...]:
-    async def create(request: HTTPRequest, _broker: BrokerRequester) -> HTTPResponse:
+    async def create(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
         form = request.get_typed_body(PhoneForm)
-        if not (label := form.label.lower() or _suggest_label(form.person)):
+        if not (label := _make_label(form.label) or await _suggest_label(broker, form.person)):
             raise MalformedMessageError("the device needs a name", hint="enter one, such as phone")
         body = CreatePhoneLinkBody(label, form.person, is_new_only=bool(form.person))
         link = await load_links().create(body, request.caller)

@@ -55,7 +55,7 @@ async def _show(request: HTTPRequest, broker: BrokerRequester) -> Content:
 def _list_history(view: ServiceView, grant: GuestView | None) -> list[HistoryEntry]:
     entries = [HistoryEntry(a.at, a.text, "warn" if a.is_fault else "") for a in view.alerts or ()]
     for one in grant.certificates if grant else ():
-        state = "in use" if one.serial == view.deployment.serial else ""
+        state = "deployed" if one.serial == view.deployment.serial else ""
         state = "revoked" if one.state == "revoked" else state
         text = ", ".join(filter(None, ("Certificate issued", state)))
         entries.append(HistoryEntry(one.not_before + BACKDATE_S, text, "", one.serial))

@@ -3,7 +3,8 @@
 import select
 import signal
 import sys
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from urllib.parse import urlsplit
 
 import click
@@ -18,6 +19,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.wire.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 
 POLL_S = 0.5
+_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 
 def send(ctx: CLIContext, body: CreatePhoneLinkBody, *, has_file_options: bool) -> int:
@@ -34,15 +36,37 @@ def send(ctx: CLIContext, body: CreatePhoneLinkBody, *, has_file_options: bool) 
         payload |= {"expires_at": format_rfc3339(link.expires_at)}
         ctx.screen.print_json("guest-link", {**payload, "roots": to_builtins(link.roots)})
         return Exit.OK
-    for number in (signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
-    try:
-        _print_link(ctx, link)
-        link = _watch(ctx, api, link)
-    finally:
-        with suppress(MeshError):  # a stopped node has closed it
-            link = api.post(f"{LINKS_PATH}/{link.link_id}/close", PhoneLink)
+    with _interrupted_only_once() as ignore_signals:
+        try:
+            _print_link(ctx, link)
+            link = _watch(ctx, api, link)
+        finally:
+            try:
+                ignore_signals()
+            finally:  # the first signal may arrive just now
+                with suppress(MeshError):  # a stopped node has closed it
+                    link = api.post(f"{LINKS_PATH}/{link.link_id}/close", PhoneLink)
     return _print_result(ctx, link)
+
+
+@contextmanager
+def _interrupted_only_once() -> Iterator[Callable[[], None]]:
+    """Raise on the first signal, and yield what turns that off. A hangup often comes twice."""
+
+    def ignore_signals() -> None:
+        for number in _SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+
+    def interrupt(_number: int, _frame: object) -> None:
+        ignore_signals()
+        raise KeyboardInterrupt
+
+    handlers = {number: signal.signal(number, interrupt) for number in _SIGNALS}
+    try:
+        yield ignore_signals
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
 
 
 def _print_link(ctx: CLIContext, link: PhoneLink) -> None:
@@ -87,7 +111,13 @@ def _print_result(ctx: CLIContext, link: PhoneLink) -> int:
     if link.sent_to and link.not_after:
         until = format_rfc3339(link.not_after)
         ctx.screen.line(f"closed the link; the certificate of {link.label} is valid until {until}")
+        if link.earlier_until:
+            ctx.screen.print_note(
+                "its earlier certificate stays valid; if that is on a phone that you no longer "
+                f"use, find its serial with {ctx.format_command(f'device show {link.label}')}, "
+                f"and run: {ctx.format_command('cert revoke SERIAL')}"
+            )
         return Exit.OK
-    effect = "keeps its earlier certificate" if link.is_renewal else "has no certificate yet"
+    effect = "keeps its earlier certificate" if link.earlier_until else "has no certificate yet"
     ctx.screen.line(f"closed the link, which nobody used; {link.label} {effect}")
     return Exit.ATTENTION

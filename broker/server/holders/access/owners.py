@@ -1,6 +1,6 @@
 """Operator requests to set an owner, and to list who has access."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from broker.server.holders.access import lookup as access
 from broker.server.holders.roster import sessions
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.ledger import Ledger
+from broker.server.ledger.rows import GuestCertificateRow
 from broker.wire import access as wire
 from broker.wire.access import AccessKind
 from broker.wire.facts import OwnerSet
@@ -131,7 +132,10 @@ def _attribute_dashboard_grants(
 
 
 def _iter_credentials(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:
-    details, expiries = _describe_dashboard_grants(ledger, now), {}
+    details, expiries = {}, {}
+    for scopes, certificate in _iter_dashboard_grants(ledger, now):
+        details[certificate.guest_id] = f"dashboard: {', '.join(scopes)}"
+        expiries[certificate.guest_id] = certificate.not_after
     for token in ledger.list_active_api_tokens(now):
         details[token.token_id] = f"scopes: {', '.join(token.scopes)}"
         expiries[token.token_id] = token.expires_at
@@ -162,14 +166,14 @@ def _iter_hosts(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:
             yield wire.OwnedAccess(AccessKind.SERVICE, name, host.person)
 
 
-def _describe_dashboard_grants(ledger: Ledger, now: int) -> dict[str, str]:
-    """Return the scopes of valid certificates by guest ID."""
-    details = {}
+def _iter_dashboard_grants(
+    ledger: Ledger, now: int
+) -> Iterator[tuple[Sequence[str], GuestCertificateRow]]:
+    """Yield the scopes of each valid certificate, with a person's newest last."""
     for grant in ledger.list_dashboard_grants():
         row = ledger.get_guest_certificate(grant.serial)
         if row is not None and row.state != "revoked" and row.not_after >= now:
-            details[row.guest_id] = f"dashboard: {', '.join(grant.scopes)}"
-    return details
+            yield grant.scopes, row
 
 
 def _iter_people(roster: RosterState, caller: Caller) -> Iterator[wire.OwnedAccess]:

@@ -79,6 +79,8 @@ def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
         return Action(
             f"certmesh device probe {row.holder}", advice="install its newest certificate, then run"
         )
+    if node.ledger.find_dashboard_grant(row.serial) is not None and row.way == "made":
+        return Action(f"certmesh dashboard grant {row.holder} -o FILE.p12")
     if row.way == "csr":
         return Action(f"certmesh device sign {row.holder} CSR{_advise_format(node, row)}")
     if row.way == "made":

@@ -1,6 +1,10 @@
 """A link takes a key to a phone, through the real console and broker."""
 
+import signal
 import socket
+import subprocess
+import sys
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 import pytest
@@ -14,11 +18,12 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.units import DAY_S
 from broker.server.holders.guests.expiry import find_overdue_guests
 from broker.wire.base import Ack
+from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 from tests.support.cli.real_console import running_console
-from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.ports import reserve_ports
 from workers.console.phone_links import server
 
@@ -119,6 +124,33 @@ def test_refusal_comes_before_the_code(desk, fields):
     with pytest.raises(ConflictError):
         desk.open(**fields)
     assert (desk.list_states(), desk.is_listening) == (["active"], False)
+
+
+def test_dashboard_certificate_is_renewed_only_by_a_new_grant(desk):
+    grant = GrantDashboardAccess("phone", ("admin",), make_csr("phone"), operator="ann")
+    desk.broker.ask(Service.CONSOLE, grant, DashboardAccess)
+    with pytest.raises(ConflictError) as refusal:
+        desk.open()
+    (overdue,) = find_overdue_guests(desk.broker.subsystems.node, wall_clock_s() + 350 * DAY_S)
+    assert refusal.value.hint == overdue.command == "certmesh dashboard grant phone -o FILE.p12"
+
+
+def test_link_says_whether_there_is_an_earlier_certificate(desk):
+    desk.close(desk.open())
+    second = desk.open()
+    get(second.url + "phone.p12")
+    assert (second.earlier_until, desk.open().earlier_until) == (None, desk.close(second).not_after)
+
+
+def test_repeated_hangup_closes_the_link(desk, home):
+    command = (sys.executable, "-m", "broker.cli", "--home", home, "device", "make", "p", "--link")
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline().startswith(b"link:")
+        for _ in range(3_000):
+            process.send_signal(signal.SIGHUP)
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(0.001)
+    assert not desk.is_listening
 
 
 def test_nothing_is_issued_if_the_port_is_busy(desk):

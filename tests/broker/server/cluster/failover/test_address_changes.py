@@ -21,7 +21,7 @@ from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.failover_helpers import get_ca_certificates_and_crls
 from tests.support.mesh.guest_helpers import sign
 from tests.support.mesh.in_process_mesh import install_fake_clock
-from workers.gateway.trust_page import content
+from workers.shared.trust_page import content
 
 pytestmark = pytest.mark.long
 HEAL_MS = 120_000
