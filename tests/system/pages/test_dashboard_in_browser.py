@@ -141,7 +141,7 @@ def test_every_page_loads_with_expected_headline(page: Page) -> None:
 def test_approve_button_approves_join_request_as_operator(
     page: Page, dashboard_server: RunningDashboard
 ) -> None:
-    page.locator("#problems").get_by_role("link", name="Review the requests").click()
+    navigate_to_path(page, "/approvals")
     expect(page.locator(".words")).to_have_text(" ".join(WORDS), use_inner_text=False)
     expect(page.locator(".request")).to_contain_text("the names are allowed")
     page.get_by_role("button", name="Approve kitchen").click()

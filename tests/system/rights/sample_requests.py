@@ -53,7 +53,7 @@ BODIES: dict[str, Any] = {
     "POST /members/{host}": {"names": "wiki.home.internal"},
     "POST /guests/{name}": {"person": "nobody"},
     "POST /members/{host}/owner": {"person": "nobody"},
-    "POST /phone": {},
+    "POST /phone": {"label": "phone", "person": "nobody"},
     "POST /v1/links": {"label": "-"},
     "POST /access/end": {"reason": "left"},
     "POST /continuity": {"host": "nobody"},

@@ -2,9 +2,6 @@
 
 import signal
 import socket
-import subprocess
-import sys
-from contextlib import suppress
 from urllib.parse import urlsplit
 
 import pytest
@@ -12,6 +9,7 @@ import requests
 from cryptography.hazmat.primitives.serialization import pkcs12
 
 from broker.cli.api.client import APIClient
+from broker.cli.commands.device import phone_link
 from broker.common.clock import wall_clock_s
 from broker.common.errors import ConflictError, NotFoundError, UnavailableError
 from broker.common.runtime.exit_codes import Exit
@@ -142,15 +140,19 @@ def test_link_says_whether_there_is_an_earlier_certificate(desk):
     assert (second.earlier_until, desk.open().earlier_until) == (None, desk.close(second).not_after)
 
 
-def test_repeated_hangup_closes_the_link(desk, home):
-    command = (sys.executable, "-m", "broker.cli", "--home", home, "device", "make", "p", "--link")
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
-        assert process.stdout.readline().startswith(b"link:")
-        for _ in range(3_000):
-            process.send_signal(signal.SIGHUP)
-            with suppress(subprocess.TimeoutExpired):
-                process.wait(0.001)
-    assert not desk.is_listening
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGINT, signal.SIGTERM])
+def test_second_signal_does_not_keep_the_link_open(desk, certmesh, monkeypatch, number):
+    post = APIClient.post
+
+    def signal_before_closing(api, path, *arguments):
+        if path.endswith("/close"):
+            signal.raise_signal(number)
+        return post(api, path, *arguments)
+
+    monkeypatch.setattr(APIClient, "post", signal_before_closing)
+    monkeypatch.setattr(phone_link, "_watch", lambda *_: signal.raise_signal(number))
+    assert certmesh("device", "make", "phone", "--link").status == Exit.INTERRUPTED
+    assert (desk.is_listening, desk.list_states()) == (False, [])
 
 
 def test_nothing_is_issued_if_the_port_is_busy(desk):
