@@ -307,7 +307,8 @@ class ACMEEndpointsView(Reply, frozen=True, tag="acme-door-view"):
     node's certificate does not include that DNS name. `holders` lists all CA key holders, including
     this node. `root` is the root certificate in PEM format, and `mesh` is the mesh name. `url` is
     the setting `acme.url`, and `open_to_all` is true in mode `open`. `address_missing` lists the
-    key holders whose first address is not among their certificate's names.
+    key holders whose first address is not among their certificate's names. `own_name` is this
+    node's name under the host domain, if its certificate has one.
     """
 
     name: Host
@@ -320,6 +321,7 @@ class ACMEEndpointsView(Reply, frozen=True, tag="acme-door-view"):
     url: Text = ""
     open_to_all: bool = False
     address_missing: tuple[Host, ...] = ()
+    own_name: Text = ""
 
 
 @endpoint(

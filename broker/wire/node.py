@@ -54,7 +54,7 @@ class Membership(Body, frozen=True):
 
 
 class MeshView(Body, frozen=True):
-    """This node's view of the mesh."""
+    """This node's view of the mesh. Only a key holder knows the domain to use in examples."""
 
     mesh_id: ids.Hex
     name: ids.Text
@@ -62,6 +62,7 @@ class MeshView(Body, frozen=True):
     pin: ids.Hex
     term: ids.Term
     primary: NodeEndpoint | None
+    example_domain: ids.Text = ""
 
 
 class NodeView(Reply, frozen=True, tag="node-view"):

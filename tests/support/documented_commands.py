@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 _BLOCK = re.compile(r"```console\n(.*?)```", re.DOTALL)
 _PROMPT = re.compile(r"(\w+)\$ (.*)")
+_QUESTION = re.compile(r"(\w.* \[[^ ]+\]:) ?(.*)")
 OMISSION = "..."
 """On a line of its own, this stands for lines that the page leaves out."""
 _VARYING = re.compile(
@@ -31,6 +32,12 @@ class DocumentedCommand:
     machine: str
     line: str
     expected_lines: tuple[str, ...]
+
+    @property
+    def answers(self) -> list[tuple[str, str]]:
+        """Each question that the command is shown to ask, with what the reader types."""
+        found = map(_QUESTION.fullmatch, self.expected_lines)
+        return [(match[1], match[2]) for match in found if match]
 
     def find_missing_output_lines(self, output: str) -> list[str]:
         """Return the expected lines that `output` lacks, apart from spacing and varying values."""

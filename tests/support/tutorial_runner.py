@@ -1,6 +1,7 @@
 """Run the commands of the tutorial on some kind of machine, and check their output."""
 
 import re
+import shlex
 import subprocess
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
@@ -23,7 +24,14 @@ _RETRIED = re.compile(
     r"sudo (curl |certmesh (status|standby list|host reach|cert list|approval approve))"
 )
 """Commands that show the effect of an earlier one, and are safe to repeat."""
-_WAITS = re.compile(r"sudo certmesh (up$|cert add )")
+_WAITS = re.compile(r"sudo certmesh (up$|init |join |cert add )")
+_ON_TERMINAL = """
+shown=$(mktemp)
+answer() {{
+    timeout 200 sh -c 'until grep -qF "$1" "$0"; do sleep 0.1; done' "$shown" "$1" && echo "$2"
+}}
+{{ {answers}; }} | TERM=dumb script --quiet --return --flush --command {line} "$shown"
+"""
 
 
 def is_assignment(step: DocumentedCommand) -> bool:
@@ -63,6 +71,9 @@ class TutorialRunner(ABC):
         line = step.line.replace("cm1:...", self.invite)
         if _WAITS.match(line):
             line += " --timeout 3m"
+        if step.answers:
+            answers = " && ".join(shlex.join(("answer", *pair)) for pair in step.answers)
+            line = _ON_TERMINAL.format(answers=answers, line=shlex.quote(line))
         result = self.execute(step.machine, f"{self.variables.get(step.machine, '')}\n{line}")
         output = result.stdout + result.stderr
         assert step.find_missing_output_lines(output) == [], (step, output)

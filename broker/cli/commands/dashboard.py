@@ -385,6 +385,9 @@ def _build_address(ctx: CLIContext, endpoints: ACMEEndpointsView) -> DashboardAd
         ctx.format_command(f"host names {host} --add {addresses[host]}")
         for host in endpoints.address_missing
     )
+    if endpoints.own_name and len(endpoints.holders) == 1 and not ctx.json:
+        # The network resolves this name already, and no standby needs the shared one.
+        return DashboardAddress(f"https://{endpoints.own_name}:{port}/", node_urls, repairs=repairs)
     if not endpoints.name:
         return DashboardAddress(next(iter(node_urls.values()), ""), node_urls, repairs=repairs)
     records = tuple(format_address_record(endpoints.name, at) for at in addresses.values())

@@ -142,6 +142,9 @@ def _open_or_close_enrollment(ctx: CLIContext, *, is_open: bool, reset: bool = F
     view = api.call(SetTOTPEnrollmentOpen(is_open, reset=reset))
     changed = before is not None and (before.open != is_open or (reset and before.wrong_codes > 0))
     _print_enrollment_status(ctx, view, changed=changed)
+    if is_open and not (reset or ctx.json):
+        rotate = ctx.format_command("enrollment rotate-totp")
+        ctx.screen.print_note(f"if no authenticator app has the TOTP key, make a new one: {rotate}")
 
 
 def _print_enrollment_status(

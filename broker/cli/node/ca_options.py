@@ -50,11 +50,11 @@ def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str,
 
 
 def prompt_for_host_domain(ctx: CLIContext, domains: tuple[str, ...]) -> str:
-    """Ask for the domain under which every host gets a name. Return "" if there is no terminal."""
-    if not ctx.is_interactive or ctx.yes:
+    """Ask for the domain under which every host gets a name, if the user has named any domain."""
+    if not domains or not ctx.is_interactive or ctx.yes:
         return ""
     question = "Domain that your network gives to hosts, as in nas.lan"
-    answer = ask_text(ctx, question, domains[0] if domains else NO_DOMAIN).strip()
+    answer = ask_text(ctx, question, domains[0]).strip()
     return "" if answer.lower() == NO_DOMAIN else answer
 
 

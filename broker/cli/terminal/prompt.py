@@ -1,6 +1,7 @@
 """Prompt the user, only ever on a terminal, and read secrets from files."""
 
 import select
+import sys
 import termios
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -48,6 +49,20 @@ def ask_yes_no(prompts: PromptOptions, question: str) -> bool:
         return True
     require_interactive_terminal(prompts, "confirmation is required", "--yes")
     return click.confirm(escape_for_terminal(question), err=True)
+
+
+def offer(question: str, timeout_s: float) -> bool:
+    """Ask a question that Enter accepts and silence declines.
+
+    Input that is already waiting is a script's next line, so it declines and is left unread.
+    """
+    if _has_input(sys.stdin.buffer, timeout_s=0):
+        return False
+    click.echo(f"{question} [Y/n]: ", nl=False, err=True)
+    if not _has_input(sys.stdin.buffer, timeout_s) or not (answer := sys.stdin.readline()):
+        click.echo("no answer", err=True)
+        return False
+    return answer.strip().lower() in {"", "y", "yes"}
 
 
 def ask_text(prompts: PromptOptions, question: str, default: str) -> str:

@@ -10,12 +10,14 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 
+from broker.cli.commands.start_offer import QUESTION
 from tests.support.documented_commands import (
+    DocumentedCommand,
     extract_console_code_blocks,
     parse_documented_commands,
 )
@@ -75,6 +77,15 @@ class LabTutorialRunner(TutorialRunner):
         path = f"PATH={Path(sys.executable).parent}:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
         script = f"cd {self.workdirs[machine]}\n{script}"
         return host.execute("env", path, *FAST_ENV, "sh", "-c", script, timeout=COMMAND_TIMEOUT_S)
+
+    def run_step(self, step: DocumentedCommand) -> str:
+        """Without systemd, nothing offers to start the node."""
+        lines = [line for line in step.expected_lines if not line.startswith(QUESTION)]
+        if len(lines) < len(step.expected_lines):
+            *earlier, started = lines
+            super().run_step(replace(step, expected_lines=tuple(earlier)))
+            step = DocumentedCommand(step.machine, "sudo certmesh up", (started,))
+        return super().run_step(step)
 
     def power_off(self, machine: str) -> None:
         self.lab.host(machine).power_off()

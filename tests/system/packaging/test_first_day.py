@@ -34,7 +34,7 @@ from tests.system.packaging.lan import LAN, NETWORK, open_lan
 
 pytestmark = [pytest.mark.timeout(1500), *needs_debian_host, pytest.mark.long]
 
-CERTMESH_COMMANDS_MAX = 11
+CERTMESH_COMMANDS_MAX = 9
 """Until two sites are trusted in a browser."""
 ADDRESSES = {"atlas": f"{NETWORK}.1", "birch": f"{NETWORK}.2", "cedar": f"{NETWORK}.3"}
 SERVERS = {"atlas": ("caddy",), "birch": ("nginx",), "cedar": ()}

@@ -1,17 +1,16 @@
 """`certmesh init`: create a new mesh and print its one-time secrets."""
 
 import os
-import sys
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import click
 import msgspec
 from msgspec.structs import asdict
 
-from broker.cli.commands.init import profiles, recovery_kit
-from broker.cli.context import OPERATOR_VARIABLE, CLIContext
+from broker.cli.commands import start_offer
+from broker.cli.commands.init import profiles, recovery_kit, report
+from broker.cli.context import CLIContext
 from broker.cli.node.ca_options import (
     CAOptions,
     domain_option,
@@ -47,11 +46,9 @@ from broker.cli.service.control import reject_accidental_user_node
 from broker.cli.ssh import guard
 from broker.cli.terminal.arguments import HOST
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.prompt import ask_text, read_secret_from_file_or_stdin
 from broker.cli.user_files import check_new_file_can_be_created
 from broker.common.clock import wall_clock_s
-from broker.common.display.formatting import group_digits
 from broker.common.display.wordlist import generate_passphrase
 from broker.common.errors import MeshError, MeshExistsError
 from broker.common.runtime.exit_codes import Exit
@@ -79,9 +76,9 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 @click.option(
     "--profile",
     type=click.Choice([*PROFILES, *PROFILE_ALIASES]),
-    help="just-me (solo): hosts join with a TOTP code. my-team (team, default): a named "
-    "operator must also approve each join. my-organization (org): enrollment is "
-    "closed and the CA is locked after each boot. The next four options override "
+    help="just-me (solo): hosts join with a TOTP code. my-team (team; the default for scripts, "
+    "--yes and --json): a named operator must also approve each join. my-organization (org): "
+    "enrollment is closed and the CA is locked after each boot. The next four options override "
     "the profile.",
 )
 @click.option(
@@ -154,9 +151,9 @@ NODE_NAME_VARIABLE = "CERTMESH_NODE_NAME"
 def init(ctx: CLIContext, /, **options: Any) -> int:
     """Create a new mesh with this host as its CA.
 
-    On a terminal, prompts for NAME, the profile and the domains if they are not given; all have
-    defaults. The passphrase, TOTP key and recovery kit are shown only once. A failed attempt is
-    rolled back.
+    On a terminal, prompts for NAME and the domains if they are not given; all have defaults.
+    Without --profile, it then makes a mesh that hosts join by invite only, and offers to start the
+    node if it has a systemd unit. The secrets are shown only once. A failed attempt is rolled back.
 
     Exit status: 0 created or already exists, 3 created but the recovery kit could not be written,
     9 exists but differs from the options.
@@ -182,7 +179,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     name = options["name"] or ask_text(ctx, "Mesh name", DEFAULT_MESH_NAME)
     expects_questions = not (options["name"] and options["profile"])
     host = _choose_default_node_name(ctx, node, may_ask=expects_questions)
-    profile = _choose_profile(ctx, options)
+    is_guided = ctx.is_interactive and not (ctx.yes or ctx.json or options["profile"])
+    profile = _choose_profile(options, is_guided=is_guided)
     source = options["passphrase_file"]
     ca_passphrase = (
         read_secret_from_file_or_stdin(source, "New passphrase", is_new=True)
@@ -197,6 +195,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     try:
         if expects_questions and not ca_options.host_domain:
             ca_options = _prompt_for_names(ctx, home, ca_options)
+        will_start = is_guided and start_offer.ask(ctx)
         created = _create_mesh(home, name, ca_passphrase, profile, external_root, ca_options)
         sign = (
             write_cross_sign_csr(home.paths, csr_path, ca_passphrase, options["root"])
@@ -220,17 +219,20 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
         "then repeat this with --node-name NAME",
     )
     if options["qr"]:
-        _print_totp_qr(ctx, created)
-    _print_new_mesh(
-        ctx,
+        report.print_totp_qr(ctx, created)
+    report.NewMesh(
         created,
-        words="" if source else ca_passphrase,
-        profile=profile,
+        profile,
+        generated_passphrase="" if source else ca_passphrase,
         sign=sign,
         is_root_constrained=ca_options.constrain_root,
-    )
+        shows_profile=not is_guided or profile.enrollment_open or options["qr"],
+        will_start=will_start,
+    ).print(ctx)
     if kit is not None and status == Exit.OK:
         ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
+    if will_start:
+        start_offer.start(ctx)
     return status
 
 
@@ -302,10 +304,7 @@ def _report_mesh_already_exists(ctx: CLIContext, membership: Membership) -> None
         payload = to_json_value(existing) | {"home": str(ctx.home), "next": next_steps}
         ctx.screen.print_json("init", payload | {"changed": False})
         return
-    ctx.screen.line(
-        f'mesh "{membership.mesh_name}" already exists; '
-        f"this host is {membership.host}, domain {domain}"
-    )
+    ctx.screen.line(f'mesh "{membership.mesh_name}" already exists; this host is {membership.host}')
     ctx.screen.print_note(f"nothing was changed; next: {ctx.format_command('up')}")
 
 
@@ -334,21 +333,9 @@ def _prompt_for_names(ctx: CLIContext, home: NodeHome, ca_options: CAOptions) ->
     return msgspec.structs.replace(ca_options, domains=domains, host_domain=host_domain)
 
 
-def _choose_profile(ctx: CLIContext, options: dict[str, Any]) -> ProfileDefaults:
-    return profiles.apply_profile_overrides(
-        profiles.get_profile(options["profile"] or _prompt_for_profile(ctx)), options
-    )
-
-
-def _prompt_for_profile(ctx: CLIContext) -> str:
-    if ctx.is_interactive and not ctx.yes:
-        ctx.screen.print_note("Choose a profile. Each of its settings can be changed later.")
-        for name, row in PROFILES.items():
-            ctx.screen.print_note(f"  {name:<16} {profiles.describe_profile(row)}")
-    answer = ask_text(ctx, f"Profile ({', '.join(PROFILES)})", profiles.DEFAULT_PROFILE)
-    if answer not in {*PROFILES, *PROFILE_ALIASES}:
-        raise click.UsageError(f'unknown profile "{answer}"; choose from: {", ".join(PROFILES)}')
-    return answer
+def _choose_profile(options: dict[str, Any], *, is_guided: bool) -> ProfileDefaults:
+    named = profiles.get_profile(options["profile"] or profiles.DEFAULT_PROFILE)
+    return profiles.apply_profile_overrides(profiles.INVITE_ONLY if is_guided else named, options)
 
 
 def _load_external_root(ctx: CLIContext, options: dict[str, Any]) -> ExternalRoot:
@@ -384,115 +371,3 @@ def _create_mesh(
     return run_broker_subcommand(
         home.paths, "create", params, CreateMeshResult, progress_text="creating the CA"
     )
-
-
-def _print_new_mesh(
-    ctx: CLIContext,
-    created: CreateMeshResult,
-    *,
-    words: str,
-    profile: ProfileDefaults,
-    sign: tuple[str, str] | None,
-    is_root_constrained: bool,
-) -> None:
-    # Hosts cannot join while the CA is locked.
-    unlock = () if profile.unattended else ("ca unlock",)
-    next_steps = [
-        ctx.format_command(line) for line in ("up", *unlock, "invite create HOST", "status")
-    ]
-    if sign is not None:
-        next_steps += [sign[0], ctx.format_command(f"ca install {sign[1]}")]
-    if ctx.json:
-        payload = (
-            to_json_value(created)
-            | asdict(profile)
-            | {"name": created.name, "profile": profile.name}
-        )
-        payload |= {"home": str(ctx.home), "next": next_steps, "changed": True}
-        # Print the passphrase only if it was generated, never one that the user supplied.
-        ctx.screen.print_json("init", payload | ({"passphrase": words} if words else {}))
-        return
-    screen = ctx.screen
-    screen.report_all(created.problems)
-    screen.line(
-        f'mesh "{created.name}" created; this host is {created.host}, domain {created.domain}'
-    )
-    screen.line()
-    rows = [
-        ("CA", f"sha256 {group_digits(created.pin)}"),
-        ("profile", f"{profile.name}: {profiles.describe_profile(profile)}"),
-    ]
-    if ctx.verbose:
-        rows.append(("settings", str(ctx.settings_file)))
-    rows += _build_permitted_name_rows(ctx, created, is_root_constrained=is_root_constrained)
-    screen.print_label_value_pairs(rows)
-    screen.line()
-    screen.line("next")
-    if profile.operator_required and not ctx.operator and os.geteuid() == 0:
-        screen.line(f"  export {OPERATOR_VARIABLE}=YOU   (set an operator name for the audit log)")
-    for line in next_steps:
-        remark = (
-            ("   (required after each start with this profile)")
-            if line == ctx.format_command("ca unlock")
-            else ""
-        )
-        remark = (
-            ("   (on the machine with the root key)")
-            if sign is not None and line == sign[0]
-            else remark
-        )
-        screen.line(f"  {line}{remark}")
-    _print_secrets(ctx, created, words)
-
-
-def _print_totp_qr(ctx: CLIContext, created: CreateMeshResult) -> None:
-    if created.totp_uri:
-        ctx.screen.print_note("TOTP key, to scan with an authenticator app:")
-        draw_qr(created.totp_uri, sys.stderr)
-        sys.stderr.flush()
-
-
-def _print_secrets(ctx: CLIContext, created: CreateMeshResult, ca_passphrase: str) -> None:
-    """Print the one-time secrets. Call this last, so that they stay on a 24-line screen."""
-    key = created.totp_key or "".join(urlsplit(created.totp_uri).query.partition("secret=")[2:])
-    rows = []
-    if key:
-        rows.append(("TOTP key", group_digits(key.partition("&")[0].replace(" ", ""))))
-        rows.append(("", "optional: lets hosts join with a code from an authenticator app"))
-    if ca_passphrase:
-        rows.append(("passphrase", ca_passphrase))
-        rows.append(("", "unlocks the CA; you need it to renew the CA or add a domain"))
-    rows += _build_recovery_secret_rows(created)
-    if rows:
-        ctx.screen.line()
-        ctx.screen.line("write this down now: it is shown only once")
-        ctx.screen.verbatim.print_label_value_pairs(rows)
-
-
-def _build_permitted_name_rows(
-    ctx: CLIContext, created: CreateMeshResult, *, is_root_constrained: bool
-) -> list[tuple[str, str]]:
-    rows = []
-    names = ", ".join(f"HOST.{one}" for one in (created.host_domain, created.domain) if one)
-    if created.host_domain:
-        rows.append(("host names", names))
-    elif ctx.verbose:
-        command = ctx.format_command("ca policy set host_domain=DOMAIN")
-        rows.append(("host names", f"{names}; to add a domain: {command}"))
-    rows.append(("may sign", ", ".join(created.permitted_names)))
-    rows.append(("", ", ".join(created.permitted_networks) or "no IP addresses"))
-    if is_root_constrained:
-        remark = "the root has the same limits: permitting more requires a new root on every device"
-        rows.append(("", remark))
-    elif ctx.verbose:
-        rows.append(("", f"to permit more: {ctx.format_command('ca reissue --domain DOMAIN')}"))
-    return rows
-
-
-def _build_recovery_secret_rows(created: CreateMeshResult) -> list[tuple[str, str]]:
-    """Return the rows that show the recovery kit, unless it went to a recovery kit file."""
-    if not created.recovery:
-        return []
-    first, *others = recovery_kit.format_secret_lines(created.recovery)
-    rows = [("recovery", first), *(("", line) for line in others)]
-    return [*rows, ("", "the recovery kit: you cannot restore a backup without it")]

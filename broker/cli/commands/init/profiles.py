@@ -18,6 +18,9 @@ from broker.wire.policy import Policy, Profile
 from broker.wire.profiles import INITIAL_GRACE_S, PROFILE_ALIASES, PROFILES, ProfileDefaults
 
 DEFAULT_PROFILE: Profile = "my-team"
+"""What a script gets that chooses no profile."""
+INVITE_ONLY = replace(PROFILES["just-me"], enrollment_open=False, approval=True)
+"""What a person gets who chooses no profile. If they turn codes on, each join needs approval."""
 PROFILE_FIELDS = ("enrollment_open", "approval", "operator_required", "unattended")
 
 

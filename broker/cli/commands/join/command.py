@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 import click
 import msgspec
 
+from broker.cli.commands import start_offer
 from broker.cli.commands.join import rejoin
 from broker.cli.commands.leave import command as leave
 from broker.cli.context import CLIContext
@@ -114,7 +115,7 @@ def join(ctx: CLIContext, /, **options: Any) -> int:
     INVITE is the `cm1:...` line printed by `certmesh invite create`, or - to read it from stdin.
     Without an invite, use --url and a TOTP code. If this host has already joined that mesh, the
     command succeeds without changes. With a reusable invite, the host joins under its own host name
-    or --node-name.
+    or --node-name. On a terminal, offers to start the node if it has a systemd unit.
 
     Exits with status 8 if approval is still pending; run the same command again to resume.
     """
@@ -510,7 +511,10 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
         if outcome.get("warning"):
             ctx.screen.print_note(str(outcome["warning"]))
         _print_note_if_certificate_has_no_ip(ctx, str(outcome.get("host")))
-        ctx.screen.line(f"next  {ctx.format_command('up')}")
+        if start_offer.ask_if_watched(ctx):
+            start_offer.start(ctx)
+        else:
+            ctx.screen.line(f"next  {ctx.format_command('up')}")
     elif kind == "waiting":
         ctx.screen.line("still waiting for approval; run the same command again to resume")
     else:

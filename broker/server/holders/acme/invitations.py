@@ -18,7 +18,7 @@ from broker.server.holders.acme.eab import derive_eab_key
 from broker.server.holders.acme.state import ACMEState
 from broker.server.holders.guests.grants import NewGuestParams, create_guest
 from broker.server.holders.guests.names import require_guest_created_by_caller
-from broker.server.rules.policy.names import canonicalize_sans
+from broker.server.rules.policy.names import canonicalize_sans, make_host_domain_name
 from broker.server.rules.policy.renewal_schedule import GUEST_ACME_LIFETIME_S
 from broker.wire.access import AccessKind
 from broker.wire.acme import (
@@ -96,6 +96,7 @@ def _build_acme_endpoint_view(acme: ACMEState) -> ACMEEndpointsView:
     listen = acme.settings.listen.acme
     others = tuple(holder.endpoint for holder in node.list_other_ca_key_holders())
     holders = (build_local_endpoint(node, mesh.domain), *others)
+    own_name = make_host_domain_name(node.host, mesh.policy.host_domain)
     return ACMEEndpointsView(
         name=name,
         port=split_host_and_port(listen)[1] if listen else 0,
@@ -107,6 +108,7 @@ def _build_acme_endpoint_view(acme: ACMEState) -> ACMEEndpointsView:
         url=acme.settings.acme.url.rstrip("/"),
         open_to_all=is_acme_open_to_any_client(acme),
         address_missing=tuple(holder.host for holder in holders if _lacks_address(acme, holder)),
+        own_name=own_name if own_name and certificate_has_name(node, own_name) else "",
     )
 
 

@@ -20,7 +20,7 @@ from broker.server.holders.guests.state import GuestState
 from broker.server.ledger.rows import GuestRow
 from broker.server.rules.policy.names import canonicalize_sans, make_tls_server_name
 from broker.server.rules.policy.renewal_schedule import GUEST_LIFETIME_S, GUEST_LIFETIME_S_MAX
-from broker.server.rules.policy.rules import require_sans_allowed
+from broker.server.rules.policy.rules import get_example_domain, require_sans_allowed
 from broker.wire.facts import GuestCreated, GuestNamesChanged
 from broker.wire.guests import GuestUse
 from broker.wire.reasons import Reason
@@ -85,9 +85,10 @@ def build_new_guest(guests: GuestState, caller: Caller, params: NewGuestParams) 
     if not names and params.use == "client":
         names = (make_tls_server_name(label, mesh.domain),)
     if not names and not params.below:
+        domain = get_example_domain(mesh.policy, mesh.domain)
         raise ConflictError(
             f"{label} needs a name: at least one DNS name or IP address",
-            hint=f"add --name, such as --name {params.label}.{mesh.domain}",
+            hint=f"add --name, such as --name {params.label}.{domain}",
             reason=Reason.GUEST_NEEDS_NAME,
         )
     default_s = mesh.policy.leaf_lifetime_s if params.host_id else GUEST_LIFETIME_S

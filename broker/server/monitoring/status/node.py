@@ -28,6 +28,7 @@ from broker.server.monitoring.shared_settings import feature_reports, lent_targe
 from broker.server.monitoring.status import takeover
 from broker.server.monitoring.status.state import StatusState
 from broker.server.monitoring.status.unreadable_ledger_status import build_status_without_ledger
+from broker.server.rules.policy.rules import get_example_domain
 from broker.wire import node as wire
 from broker.wire.failover import StandbyListEntry
 from broker.wire.ids import Service
@@ -246,6 +247,7 @@ def _build_mesh_view(status: StatusState) -> wire.MeshView | None:
         pin=membership.pin,
         term=node.term,
         primary=get_primary_endpoint(node),
+        example_domain=get_example_domain(mesh.policy, mesh.domain) if mesh else "",
     )
 
 

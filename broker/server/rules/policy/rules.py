@@ -15,6 +15,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import asdict, replace
 
+from broker.common.display.example_domain import choose_example_domain
 from broker.common.duration import format_duration_floor
 from broker.common.errors import (
     CSRRejectedError,
@@ -117,13 +118,17 @@ def require_sans_allowed(
         raise NameNotAllowedError(
             f"not a valid host name or IP address: {_format_names(invalid)}"
             f"{_describe_forbidden_character(invalid[0])}",
-            hint=f"use a value such as nas.{domain} or 192.168.1.20",
+            hint=f"use a value such as nas.{get_example_domain(policy, domain)} or 192.168.1.20",
         )
     raise NameNotAllowedError(
         f"not allowed by this mesh's policy: {_format_names(disallowed)}",
         hint=_advise_on_disallowed_sans(policy, domain, disallowed, remedy),
         reason=Reason.NAME_OUTSIDE_POLICY,
     )
+
+
+def get_example_domain(policy: Policy, mesh_domain: str) -> str:
+    return choose_example_domain(policy.host_domain, policy.names, mesh_domain)
 
 
 def _describe_forbidden_character(san: str) -> str:
@@ -146,7 +151,9 @@ def _advise_on_disallowed_sans(
         if _is_dotted_name(base):
             domains.append(_suggest_domain_to_allow(base))
         elif base == san and hostname.is_dns_name(san):
-            advice.append(f"a name needs a domain, such as {san}.{domain}")
+            advice.append(
+                f"a name needs a domain, such as {san}.{get_example_domain(policy, domain)}"
+            )
         elif base == san:
             networks.append(_suggest_network_to_allow(san))
     if domains or networks:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from broker.common.runtime.exit_codes import Exit
+from broker.server.holders.acme import invitations
 from tests.support.cli.cli_runner import Certmesh
 from tests.support.pages.browser import CHROMIUM, launch_chromium_with_certificate
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
@@ -47,6 +48,20 @@ def test_enable_prints_the_shared_url_and_can_be_repeated(
     assert first["address"]["url"] in certmesh("dashboard", "list").out
     assert certmesh("dashboard", "disable", "--json").body["changed"]
     assert not certmesh("dashboard", "disable", "--json").body["changed"]
+
+
+def test_sole_key_holder_is_bookmarked_under_the_chosen_domain(
+    site: PermanentDashboard, certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certmesh("dashboard", "enable", "--port", str(site.port))
+    assert certmesh("ca", "policy", "set", "host_domain=home.arpa").status == Exit.OK
+    own = f"https://atlas.home.arpa:{site.port}/"
+    assert own not in certmesh("dashboard", "list").out  # its certificate lacks the name
+    monkeypatch.setattr(invitations, "certificate_has_name", lambda *_: True)
+    shown = certmesh("dashboard", "list").out
+    assert (own in shown, "home.internal" in shown) == (True, False)
+    assert "ca.home.internal" in certmesh("dashboard", "list", "--json").body["address"]["url"]
+    assert "wiki.home.arpa" in certmesh("device", "make", "wiki", "--use", "server").err
 
 
 def test_grant_makes_a_certificate_only_when_one_is_needed(

@@ -62,10 +62,12 @@ def test_init_applies_constrain_root_critical_constraints_and_crl_url_options(
 
 def test_interactive_init_prompts_for_permitted_domains(home: Path) -> None:
     words = ("--home", str(home), "init", "home", *LOCAL)
-    status, shown = run_cli_on_pseudo_terminal(words, b"just-me\nlan, fritz.box\n\n\n")
+    status, shown = run_cli_on_pseudo_terminal(words, b"lan, fritz.box\n\n")
     assert status == Exit.OK, shown
     assert {"lan", "fritz.box"} < {*list_permitted_subtrees(load_ca_certificates(home)[1])}
-    assert b"HOST.lan, HOST.home.internal" in shown
+    assert b"HOST.lan" in shown
+    assert b"--name web.lan " in shown
+    assert b"home.internal" not in shown
 
 
 def test_host_domain_is_permitted_and_given_to_the_first_node(

@@ -135,12 +135,27 @@ def test_init_with_just_me_profile_still_configures_the_approval_queue(
 
 
 @pytest.mark.long
-def test_init_profile_prompt_describes_each_profile(home: Path) -> None:
-    args = ("--home", str(home), "init", "home", "--node-name", "atlas", "--listen", "127.0.0.1")
-    status, shown = run_cli_on_pseudo_terminal(args, b"just-me\n\n\n")
+@pytest.mark.parametrize(
+    ("options", "profile", "is_open", "shows_key"),
+    [
+        ((), "just-me", False, False),
+        (("--open-enrollment",), "just-me", True, True),
+        (("--qr",), "just-me", False, True),
+        (("--yes",), "my-team", True, True),
+        (("--profile", "my-team"), "my-team", True, True),
+    ],
+)
+def test_init_on_a_terminal_admits_only_invited_hosts_unless_asked(
+    home: Path, *, options: tuple[str, ...], profile: str, is_open: bool, shows_key: bool
+) -> None:
+    words = ("--home", str(home), "init", "home", *options, *LOCAL)
+    status, shown = run_cli_on_pseudo_terminal(words, b"\n")
     assert status == Exit.OK, shown
-    assert b"Choose a profile" in shown
-    assert b"no approval is required" in shown
+    opened, policy = read_enrollment_and_policy(home)
+    assert (policy.profile, opened, policy.approval) == (profile, is_open, True)
+    assert (b"TOTP" in shown, b"profile " in shown) == (shows_key, shows_key)
+    assert b"passphrase" in shown
+    assert b"recovery" in shown
 
 
 @pytest.mark.parametrize(
