@@ -152,7 +152,7 @@ def test_second_signal_does_not_keep_the_link_open(desk, certmesh, monkeypatch, 
     monkeypatch.setattr(APIClient, "post", signal_before_closing)
     monkeypatch.setattr(phone_link, "_watch", lambda *_: signal.raise_signal(number))
     assert certmesh("device", "make", "phone", "--link").status == Exit.INTERRUPTED
-    assert (desk.is_listening, desk.list_states()) == (False, [])
+    assert (desk.is_listening, desk.list_states()) == (False, ["revoked"])
 
 
 def test_nothing_is_issued_if_the_port_is_busy(desk):

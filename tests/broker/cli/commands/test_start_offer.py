@@ -3,7 +3,6 @@
 import os
 import pty
 import sys
-import threading
 from types import SimpleNamespace
 
 import pytest
@@ -38,7 +37,7 @@ def ask(ctx, keyboard, monkeypatch):
 
         def show(text, **_):
             shown.append(text)
-            threading.Thread(target=keyboard.write, args=(typed,)).start()
+            keyboard.write(typed)
 
         monkeypatch.setattr(sys.stdout, "isatty", lambda: not is_piped)
         monkeypatch.setattr(start_offer.click, "echo", show)
