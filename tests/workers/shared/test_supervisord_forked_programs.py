@@ -139,11 +139,21 @@ def test_preloading_is_disabled_if_pythonpath_is_set() -> None:
 
 @pytest.mark.long
 def test_preloading_is_disabled_if_a_module_fails_to_import() -> None:
-    code = "import sys; sys.modules['zeroconf'] = None; from workers.shared.supervisord.preload "
+    code = "import sys; sys.modules['aiohttp'] = None; from workers.shared.supervisord.preload "
     code += "import PreloadedPrograms; print(len(PreloadedPrograms.load().programs))"
     arguments = [sys.executable, "-c", code]
     done = subprocess.run(arguments, capture_output=True, text=True, check=True, timeout=60)
     assert int(done.stdout) == 0
+
+
+@pytest.mark.long
+def test_preloading_leaves_out_what_no_two_programs_share() -> None:
+    code = "import sys; from workers.shared.supervisord.preload import PreloadedPrograms as P; "
+    code += "P.load(); print(*(name for name, module in sys.modules.items() if module))"
+    arguments = [sys.executable, "-W", "error", "-c", code]
+    done = subprocess.run(arguments, capture_output=True, text=True, check=True, timeout=60)
+    assert {"requests", "charset_normalizer", "zeroconf"} & {*done.stdout.split()} == {"requests"}
+    assert not done.stderr
 
 
 def test_parse_module_name_accepts_only_modules_run_by_this_interpreter() -> None:

@@ -77,6 +77,7 @@ class ServiceCertManager:
         )
         self._move_due_ms = self._policy_due_ms = 0
         self._is_migrated = False
+        self._may_have_legacy_services = True
         self._renew_at = 0.0
         self._trust_stats: tuple[str, ...] = ()
         self._host_stamp = ""
@@ -94,7 +95,7 @@ class ServiceCertManager:
         operators have asked for in a dashboard.
         Return a short delay if a service is waiting for something, and otherwise None.
         """
-        if not self._is_migrated:
+        if not self._is_migrated and (self._may_have_legacy_services or self._list_labels()):
             self._try_migrate_legacy_directory()
         labels = self._list_labels()
         self._forget_removed(labels)
@@ -202,6 +203,7 @@ class ServiceCertManager:
         if boottime_ms() >= self._move_due_ms:
             try:
                 self._is_migrated = service_files.migrate_legacy_directory(self._node.paths, host)
+                self._may_have_legacy_services = False
             except OSError as error:
                 self._move_due_ms = boottime_ms() + MOVE_RETRY_MS
                 detail = f"cannot move the service certificates: {error}"

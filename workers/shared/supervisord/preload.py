@@ -5,6 +5,7 @@ import hashlib
 import importlib
 import os
 import sys
+import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -35,12 +36,8 @@ PROGRAMS = (
     "workers.validator",
     "workers.watchdog",
 )
-LAZY_MODULES = (
-    "workers.failover.mdns",
-    "workers.renewal.job",
-    "workers.shared.peers.session",
-)
-"""Modules that workers import lazily to save memory. Preloading shares one copy."""
+LAZY_MODULES = ("workers.renewal.job", "workers.shared.peers.session")
+"""Modules that several workers import lazily to save memory. Preloading shares one copy."""
 
 EMPTY_TRUST_ENV = {"SSL_CERT_FILE": "/dev/null", "SSL_CERT_DIR": "/dev/null"}
 """Keeps aiohttp from loading the system trust store on import. It verifies no server for us."""
@@ -73,7 +70,7 @@ class PreloadedPrograms(msgspec.Struct, frozen=True):
         programs = [name for name in PROGRAMS if not config or _is_in_use(name, config)]
         gc.disable()  # collections would take a tenth of the import time
         try:
-            with _set_environment_temporarily(EMPTY_TRUST_ENV):
+            with _set_environment_temporarily(EMPTY_TRUST_ENV), _without_charset_detection():
                 for name in (*(f"{program}.__main__" for program in programs), *LAZY_MODULES):
                     importlib.import_module(name)
         except ImportError:
@@ -157,3 +154,12 @@ def _set_environment_temporarily(values: Mapping[str, str]) -> Iterator[None]:
                 del os.environ[name]
             else:
                 os.environ[name] = value
+
+
+@contextmanager
+def _without_charset_detection() -> Iterator[None]:
+    """Have requests do without its optional 2 MB for guessing encodings. We read only bytes."""
+    sys.modules.setdefault("charset_normalizer", None)  # type: ignore[arg-type]  # its import now fails
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Unable to find acceptable character detection")
+        yield

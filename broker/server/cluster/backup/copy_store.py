@@ -30,11 +30,11 @@ Listing = frozenset[tuple[Path, int, int]]
 
 def list_files(directory: Path) -> Listing:
     found = set()
-    with contextlib.suppress(OSError):
-        for path in directory.glob("*.cmbackup"):
-            if path.is_file():
-                status = path.stat()
-                found.add((path, status.st_size, status.st_mtime_ns))
+    with contextlib.suppress(OSError), os.scandir(directory) as entries:
+        for entry in entries:
+            if entry.name.endswith(".cmbackup") and entry.is_file():
+                status = entry.stat()
+                found.add((Path(entry.path), status.st_size, status.st_mtime_ns))
     return frozenset(found)
 
 

@@ -35,7 +35,8 @@ def load_advertised(node: NodeState) -> None:
 def refresh_advertised_addresses(node: NodeState, batch: Batch) -> None:
     """Detect a change of this machine's addresses, and persist and advertise the new ones."""
     before, routed = node.known_addresses, routed_addresses(_get_followed_primary_addresses(node))
-    current = choose_advertised_addresses(before, routed, detect_addresses(), is_local_address)
+    available = () if routed else detect_addresses()  # slow, and only needed without a route
+    current = choose_advertised_addresses(before, routed, available, is_local_address)
     if current != before:
         node.known_addresses = current
         batch.on_rollback.append(lambda: setattr(node, "known_addresses", before))
