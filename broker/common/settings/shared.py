@@ -94,7 +94,7 @@ FEATURES: Mapping[str, SharedFeature] = {
             "trust-page",
             "the trust page",
             ("listen.http", "ocsp.enabled"),
-            (Service.GATEWAY, Service.CONSOLE),
+            (Service.GATEWAY,),
         ),
         SharedFeature("backup", "scheduled backups", ("backup.every", "backup.keep")),
         SharedFeature(

@@ -5,23 +5,27 @@ import re
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import quote, urlencode
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from broker.cli.node.reload_plan import get_settings_sections_for_service
 from broker.common.errors import MalformedMessageError
 from broker.wire.api import get_endpoint
 from broker.wire.approval import JoinApprovalRequest
+from broker.wire.base import Reply
 from broker.wire.end_access import EndAccess
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.tokens import CreateToken, TokenView
 from tests.support.mesh.in_process_broker import make_csr
 from tests.support.pages.permanent_dashboard import PermanentDashboard, run_permanent_dashboard
 from workers.console.dashboard_auth import hash_token
+from workers.console.site import service_page
 from workers.console.site.render import TemplateRenderer
 from workers.shared.httpserver.routes import decode_json_body
 
@@ -206,6 +210,28 @@ def test_replaced_phone_can_be_revoked_on_its_page(site):
     earlier, current = add_device(site, "pixel"), add_device(site, "pixel")
     page = fetch(site, site.grant("alice", "admin"), "/guests/pixel")
     assert re.findall(r'href="/certificates/(\w+)/revoke"', page) == [earlier] != [current]
+
+
+@pytest.mark.parametrize(("owner", "label"), [("søren", "soren-phone"), ("soren", "soren-phone-2")])
+def test_name_from_an_unused_link_is_suggested_only_to_its_owner(site, owner, label):
+    serial = add_device(site, "soren-phone", owner)
+    site.broker.ask(Service.CONSOLE, RevokeGuest("soren-phone", "unused", "op", serial), Reply)
+    page = fetch(site, site.grant("alice", "admin"), "/phone?" + urlencode({"person": "Søren"}))
+    assert f'placeholder="{label}"' in page
+
+
+def test_session_outlasts_turning_the_trust_page_on(site, monkeypatch):
+    admin = site.grant("alice", "admin")
+    assert "listen.http" not in get_settings_sections_for_service("console")
+    assert ":7647/" not in fetch(site, admin, "/trust")
+    monkeypatch.setenv("CERTMESH_LISTEN_HTTP", "127.0.0.1:7647")
+    assert "http://127.0.0.1:7647/" in fetch(site, admin, "/trust")
+
+
+def test_history_marks_a_certificate_that_never_came_into_use():
+    issued = [SimpleNamespace(serial=one, state="active", not_before=0) for one in "cba"]
+    history = service_page._iter_certificates(issued, "b")
+    assert [(one.serial, one.tone) for one in history] == [("c", "warn"), ("b", ""), ("a", "")]
 
 
 def test_suggested_device_name_is_valid_and_free(site):

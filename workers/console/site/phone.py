@@ -6,7 +6,7 @@ import unicodedata
 from msgspec.structs import replace
 
 from broker.common.errors import MalformedMessageError
-from broker.wire.access import Person
+from broker.wire.access import AccessKind, ListOwners, OwnersView, Person
 from broker.wire.base import Body
 from broker.wire.hostname import is_dns_name
 from broker.wire.ids import Text
@@ -24,6 +24,10 @@ from workers.shared.httpserver.routes import (
 
 STEM_LENGTH_MAX = 50
 SUFFIXES = ("", *(f"-{number}" for number in range(2, 10)))
+_UNACCENTED = str.maketrans(
+    {"æ": "ae", "đ": "d", "ð": "d", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
+)
+"""Letters that Unicode does not decompose."""
 
 
 class PhoneForm(Body, frozen=True):
@@ -37,17 +41,26 @@ def _make_label(text: str) -> str:
     """Turn "Zoë's iPhone" into `zoes-iphone`."""
     if is_dns_name(text.lower()):
         return text.lower()
-    letters = re.sub(r"['\u2019\u0300-\u036f]", "", unicodedata.normalize("NFKD", text.casefold()))
+    decomposed = unicodedata.normalize("NFKD", text.casefold().translate(_UNACCENTED))
+    letters = re.sub(r"['\u2019\u0300-\u036f]", "", decomposed)
     return "-".join(re.findall(r"[a-z0-9]+", letters))[:STEM_LENGTH_MAX].rstrip("-")
 
 
 async def _suggest_label(broker: BrokerRequester, person: str) -> str:
-    """Return a name after the owner that no device has, or ""."""
+    """Return a name after the owner that is free, or is left from their own unused link, or ""."""
     stem = _make_label(f"{person.partition('@')[0]} phone") if person else ""
     for suffix in SUFFIXES if stem else ():
-        if await find_device(broker, stem + suffix) is None:
-            return stem + suffix
+        label = stem + suffix
+        device = await find_device(broker, label)
+        if device is None or (not device.guest.not_after and await _owns(broker, person, label)):
+            return label
     return ""
+
+
+async def _owns(broker: BrokerRequester, person: str, label: str) -> bool:
+    named = await broker.ask(ListOwners(name=label), OwnersView)
+    wanted = (AccessKind.DEVICE, person.strip().lower())
+    return any((one.kind, one.person) == wanted for one in named.access)
 
 
 async def _show_form(request: HTTPRequest, broker: BrokerRequester) -> Content:
@@ -60,8 +73,13 @@ async def _show_form(request: HTTPRequest, broker: BrokerRequester) -> Content:
 def build_phone_page_specs(load_links: LoadLinks) -> tuple[DashboardPageSpec, ...]:
     async def create(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:
         form = request.get_typed_body(PhoneForm)
-        if not (label := _make_label(form.label) or await _suggest_label(broker, form.person)):
-            raise MalformedMessageError("the device needs a name", hint="enter one, such as phone")
+        typed = form.label.strip()
+        label = _make_label(typed) if typed else await _suggest_label(broker, form.person)
+        if not label:
+            raise MalformedMessageError(
+                "the device needs a name in Latin letters or digits",
+                hint="enter one, such as phone",
+            )
         body = CreatePhoneLinkBody(label, form.person, is_new_only=bool(form.person))
         link = await load_links().create(body, request.caller)
         return make_redirect_response(f"/phone/{link.link_id}")

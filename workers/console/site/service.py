@@ -142,7 +142,7 @@ class DashboardSite:
             ISSUED,
             certificates.REVOKE_CERTIFICATE,
             ADD_STANDBY,
-            build_trust_page_spec(settings),
+            build_trust_page_spec(settings, paths),
             processes.build_process_detail_page_spec(self.history, paths),
             POLICY,
         )

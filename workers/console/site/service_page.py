@@ -1,5 +1,6 @@
 """The page of one service: whether it works, who gets in, and what has happened to it."""
 
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import quote
@@ -9,7 +10,7 @@ from msgspec.structs import replace
 from broker.common.errors import NotFoundError, NotPrimaryError
 from broker.common.units import BACKDATE_S
 from broker.wire.base import Ack
-from broker.wire.guests import GetGuest, GuestView
+from broker.wire.guests import GetGuest, GuestCertificate, GuestView
 from broker.wire.service_page import GetService, RequestServiceRenewal, ServiceView
 from workers.console.site.page_spec import Content, DashboardPageSpec, EmptyForm
 from workers.console.site.render import make_redirect_response
@@ -54,12 +55,24 @@ async def _show(request: HTTPRequest, broker: BrokerRequester) -> Content:
 
 def _list_history(view: ServiceView, grant: GuestView | None) -> list[HistoryEntry]:
     entries = [HistoryEntry(a.at, a.text, "warn" if a.is_fault else "") for a in view.alerts or ()]
-    for one in grant.certificates if grant else ():
-        state = "deployed" if one.serial == view.deployment.serial else ""
-        state = "revoked" if one.state == "revoked" else state
-        text = ", ".join(filter(None, ("Certificate issued", state)))
-        entries.append(HistoryEntry(one.not_before + BACKDATE_S, text, "", one.serial))
+    entries += _iter_certificates(grant.certificates if grant else (), view.deployment.serial)
     return sorted(entries, key=lambda entry: -entry.at)[:HISTORY_MAX]
+
+
+def _iter_certificates(
+    newest_first: Sequence[GuestCertificate], deployed_serial: str
+) -> Iterator[HistoryEntry]:
+    """Only those that are newer than the one in use are known never to have replaced it."""
+    is_newer = any(one.serial == deployed_serial for one in newest_first)
+    for one in newest_first:
+        text, tone = "Certificate issued", ""
+        if one.serial == deployed_serial:
+            text, is_newer = "Certificate issued, deployed", False
+        elif is_newer:
+            text, tone = "Certificate issued, not deployed", "warn"
+        if one.state == "revoked":
+            text = "Certificate issued, revoked"
+        yield HistoryEntry(one.not_before + BACKDATE_S, text, tone, one.serial)
 
 
 async def _renew(request: HTTPRequest, broker: BrokerRequester) -> HTTPResponse:

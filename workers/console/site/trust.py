@@ -6,8 +6,10 @@ from cryptography import x509
 
 from broker.common.certfiles import root_formats
 from broker.common.certfiles.describe import list_permitted_names
-from broker.common.errors import NotFoundError
+from broker.common.errors import NotFoundError, SettingsError
 from broker.common.host.trust_page import get_trust_page_url
+from broker.common.runtime.paths import Paths
+from broker.common.settings.loading import load_settings
 from broker.common.settings.sections import Settings
 from broker.wire.enrollment import CACertificatesAndCRLsReply, GetCACertificatesAndCRLs
 from broker.wire.node import GetNode, NodeView
@@ -48,16 +50,23 @@ async def _serve_root_certificate_download(
     )
 
 
-def build_trust_page_spec(settings: Settings) -> DashboardPageSpec:
+def build_trust_page_spec(settings: Settings, paths: Paths) -> DashboardPageSpec:
     """Return the dashboard page that explains how to trust the root certificate.
 
     Its statement about name constraints is read from the certificates.
     """
 
+    def read_url() -> str:
+        """A restart for this setting would end the session in which somebody turns the page on."""
+        try:
+            return get_trust_page_url(load_settings(paths.settings))
+        except SettingsError:
+            return get_trust_page_url(settings)
+
     async def build_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
         trust = await broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)
         return {
-            "url": await asyncio.to_thread(get_trust_page_url, settings),
+            "url": await asyncio.to_thread(read_url),
             "fingerprints": root_formats.compute_root_fingerprints(trust.root),
             "next_root": root_formats.compute_root_fingerprints(trust.next_root)
             if trust.next_root

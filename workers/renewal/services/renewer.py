@@ -129,7 +129,8 @@ class ServiceRenewer:
 
     def request_renewal(self, request_id: str) -> None:
         """Do what `cert renew` does, and put `request_id` in the report that has the result."""
-        self._asked_id, self._renewal.due_ms = request_id, 0
+        self._asked_id = request_id
+        self._renewal.due_ms = self._trust.due_ms = 0
         if self._pending is Request.NONE:
             self._pending = Request.RENEW
 

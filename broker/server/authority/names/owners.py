@@ -117,6 +117,14 @@ def require_support(node: NodeState) -> None:
     standby_levels.require_support(node, "owners", OwnerSet)
 
 
+def hand_down(ledger: Ledger, batch: Batch, host: str, old_id: str, new_id: str) -> None:
+    """Keep the owner of a host that joins again, so that it still ends with that person."""
+    owner = ledger.get_owner(old_id)
+    if owner is not None and owner.person:
+        noun = KIND_NOUNS[AccessKind.HOST]
+        batch.append(OwnerSet(new_id, noun, host, owner.person, owner.is_unconfirmed), host)
+
+
 def assign(
     ledger: Ledger, batch: Batch, kind: AccessKind, name: str, person: str, operator: str
 ) -> None:

@@ -142,7 +142,7 @@ def _enroll_host_or_queue_for_approval(
         server_name=names.make_tls_server_name(request.host, mesh.domain),
     )
     issued = issue.sign_member_certificate(enrollment.authority, caller, csr, subject)
-    name_conflicts.revoke_member_replaced_by_join(enrollment, batch, conflict, host)
+    name_conflicts.replace_member(enrollment, batch, conflict, subject.member_id)
     reusable.record_child(enrollment.ledger, batch, credential.invite)
     mark_join_credential_used(batch, credential, csr.key_hash, subject.member_id)
     _append_member_joined_to_journal(batch, subject, endpoint, credential.method)
@@ -263,7 +263,7 @@ def _issue_after_approval(
         server_name=names.make_tls_server_name(row.host, mesh.domain),
     )
     _use_invite_after_approval(enrollment, batch, row, subject)
-    name_conflicts.revoke_member_replaced_by_join(enrollment, batch, conflict, row.host)
+    name_conflicts.replace_member(enrollment, batch, conflict, subject.member_id)
     _append_member_joined_to_journal(
         batch, subject, endpoint, row.method, approval_id=row.approval_id
     )

@@ -25,7 +25,7 @@ from broker.wire.fact_levels import OWNERS_LEVEL
 from broker.wire.facts import ServiceRenewalRequested
 from broker.wire.ids import Service
 
-OFFER_S, ANSWER_S, KEEP_S = 120, 600, 3_600
+OFFER_S, KEEP_S = 120, 3_600
 REQUEST_ID_BYTES = 8
 
 
@@ -68,7 +68,7 @@ def find_obstacle(node: NodeState, member: MemberRow, now: UnixSeconds) -> str:
 def get_progress(
     renewal: RenewalState, member_id: str, label: str, now: UnixSeconds
 ) -> wire.RequestedRenewal | None:
-    """Return how the last request went. Its result is fixed once the host has answered."""
+    """Return how the last request went. A host that has taken it in time may answer late."""
     key = (member_id, label)
     if (asked := renewal.asked.get(key)) is None:
         return None
@@ -79,7 +79,9 @@ def get_progress(
     if progress.state == "waiting" and report.answered == asked.request_id:
         progress = _judge(asked, report)
         renewal.asked[key] = asked._replace(progress=progress)
-    is_late = progress.state == "waiting" and now - progress.at > ANSWER_S
+    if progress.state == "renewed":  # what is left to repair may have changed since
+        return replace(progress, detail=report.detail)
+    is_late = progress.state == "waiting" and now - progress.at >= OFFER_S
     return replace(progress, state="unanswered") if is_late else progress
 
 
@@ -95,7 +97,7 @@ def list_for_member(renewal: RenewalState, member_id: str, now: UnixSeconds) -> 
     offered = []
     for (owner_id, label), asked in list(renewal.asked.items()):
         progress = get_progress(renewal, member_id, label, now) if owner_id == member_id else None
-        if progress is not None and progress.state == "waiting" and now - progress.at < OFFER_S:
+        if progress is not None and progress.state == "waiting":
             offered.append(ServiceRenewal(label, asked.request_id))
     return tuple(offered)
 

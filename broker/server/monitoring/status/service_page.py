@@ -135,5 +135,6 @@ def _iter_alerts(
         key = (notice.event, notice.at)
         if about_id == member_id and label in labels.split(",") and key not in seen:
             seen.add(key)
-            text = ": ".join(filter(None, (notice.summary, notice.detail)))[:TEXT_LENGTH_MAX]
-            yield wire.ServiceAlert(notice.at, text, is_fault=notice.severity != "info")
+            is_fault = notice.severity != "info"
+            text = f"{notice.summary}: {notice.detail}" if is_fault else notice.summary
+            yield wire.ServiceAlert(notice.at, text.rstrip(": ")[:TEXT_LENGTH_MAX], is_fault)

@@ -310,6 +310,15 @@ def test_host_ends_only_with_its_owner_and_never_for_a_token(office, person, opt
     assert list_owners(office["atlas"]) == {"nas": "anna", "db@nas": "anna"}
 
 
+def test_host_that_joins_again_still_ends_with_its_owner(office):
+    office.join("nas", 20, rejoin=True)
+    office.join("birch", 21, rejoin=True)
+    assert list_owners(office["atlas"]) == {"nas": "anna"}
+    assert [one.key for one in end_access(office["atlas"], "anna").ended] == ["host:nas"]
+    office.join("nas", 22)
+    assert list_owners(office["atlas"]) == {}
+
+
 def test_service_cannot_be_kept_without_its_host(office):
     with pytest.raises(ConflictError, match="ends with its host"):
         end_access(office["atlas"], "anna", keep=("db@nas",))

@@ -78,6 +78,21 @@ def test_host_that_returns_late_reloads_nothing(mesh):
     assert take(mesh) == ()
 
 
+def test_request_can_be_repeated_once_it_has_lapsed(mesh):
+    report(mesh, deployed := issue(mesh))
+    click(mesh)
+    (missed,) = take(mesh)
+    mesh.run(120_000)
+    assert show(mesh).renewal.state == "unanswered"
+    click(mesh)
+    (asked,) = take(mesh)
+    assert asked != missed
+    renewed = replace(deployed, answered=asked.request_id, serial="ab")
+    for detail in ("the port does not answer", ""):
+        report(mesh, replace(renewed, detail=detail))
+        assert (show(mesh).renewal.state, show(mesh).renewal.detail) == ("renewed", detail)
+
+
 def test_older_host_and_unknown_service_are_refused(mesh):
     report(mesh, issue(mesh))
     with pytest.raises(NotFoundError):
