@@ -246,7 +246,7 @@ pictures: $(DEV) ## regenerate the dashboard screenshots in docs/images (needs c
 	@$(BIN)/python -m contrib.generate.pictures
 
 .PHONY: bench
-bench: $(DEV) ## run the benchmarks and write bench/out/latest.json
+bench: $(DEV) ## run the benchmarks and save the manual's figures in bench/results.json
 	@$(BIN)/python -m bench
 
 .PHONY: docs

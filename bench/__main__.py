@@ -9,97 +9,80 @@ from types import FrameType
 from bench import (
     acme,
     backup_copies,
-    command_cost,
-    container_cost,
-    cost_by_mesh_size,
-    deployments,
     failover,
     fleet,
-    gateway_mtls_throughput,
     last_release,
     ledger_growth,
     push_renewal,
-    rejected_joins,
     renewal_latency,
-    renewal_storm,
+    report,
     resource_usage,
     revocation_check,
     startup_and_recovery,
-    step_ca_renewal,
     timer_member,
 )
-from bench.report import BenchmarkResult, format_results_table, write
 
 BENCHMARKS = {
-    "mesh_port": gateway_mtls_throughput.measure_gateway_throughput,
-    "fleet": fleet.measure_fleet,
-    "fleet_ratio": fleet.compare_with_last_release,
-    "check": revocation_check.measure_revocation_check,
-    "check_rate": revocation_check.measure_rate_against_baseline,
-    "beside": step_ca_renewal.measure_renewal_against_step_ca,
-    "acme": acme.measure_acme_issuance,
-    "refusals": rejected_joins.measure_rejected_join_cost,
-    "pool": startup_and_recovery.measure_startup_and_recovery,
-    "weight": resource_usage.measure_node_resource_usage,
+    "weight": resource_usage.measure,
+    "timer": timer_member.measure,
     "release": last_release.compare,
-    "aged": resource_usage.measure_usage_after_renewals_and_handover,
-    "commands": command_cost.measure_command_cost,
-    "deployments": deployments.measure_idle_cost_of_deployments,
-    "containers": container_cost.measure,
-    "timer": timer_member.measure_timer_member,
-    "failover_ratio": last_release.compare_failover,
-    "failover": failover.measure_replication_and_failover,
-    "renewing": renewal_latency.measure_renewal_latency,
-    "growth": cost_by_mesh_size.measure_cost_by_mesh_size,
-    "storm": renewal_storm.measure_renewal_storm,
-    "sweep": push_renewal.measure_push_renewal,
-    "years": ledger_growth.measure_ledger_growth,
+    "renewing": renewal_latency.measure,
+    "acme": acme.measure,
+    "check": revocation_check.measure,
+    "failover": failover.measure,
+    "pool": startup_and_recovery.measure,
+    "sweep": push_renewal.measure,
+    "fleet": fleet.measure,
+    "years": ledger_growth.measure,
     "copies": backup_copies.measure,
 }
 FAILURES = (OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 """Errors that fail one benchmark: a timeout, a crashed process or an error reply."""
 BENCHMARK_TIMEOUT_S = 1200
 """Timeout for one benchmark. The remaining benchmarks still run."""
+ISOLATED_VARIABLE = "BENCH_IS_ISOLATED"
 
 
 def main(args: list[str]) -> int:
     """Run the named benchmarks, or all of them. Return 1 if any failed."""
     names = [word for word in args if word != "--only"]
-    unknown = set(names) - set(BENCHMARKS)
-    if unknown:
+    if unknown := set(names) - set(BENCHMARKS):
         sys.stderr.write(
             f"unknown benchmark: {', '.join(unknown)}; choose from {', '.join(BENCHMARKS)}\n"
         )
         return 2
     signal.signal(signal.SIGALRM, _raise_timeout)
-    results: list[BenchmarkResult] = []
-    failed = []
+    has_failed = False
     for name in names or BENCHMARKS:
         sys.stderr.write(f"measuring {name} ...\n")
         signal.alarm(BENCHMARK_TIMEOUT_S)
         try:
-            benchmark_results = BENCHMARKS[name]()
+            results = BENCHMARKS[name]()
         except FAILURES as error:
             sys.stderr.write(f"{name} failed: {error}\n")
-            failed.append(name)
-            continue
+            has_failed = True
+        else:
+            report.save(name, results)
+            print(report.format_results_table(results), flush=True)
         finally:
             signal.alarm(0)
-        results.extend(benchmark_results)
-        write(benchmark_results)
-    print(format_results_table(results))
-    return 1 if failed else 0
+    return 1 if has_failed else 0
 
 
-def _reexec_without_openssl_config() -> None:
-    """Re-execute with the system's OpenSSL configuration disabled, including for child processes.
+def _reexec_isolated() -> None:
+    """Run again in a network namespace, where nodes can use mDNS as they do by default.
 
-    Some systems prefer P-384, which doubles the handshake time and would dominate the results.
+    The system's OpenSSL configuration is disabled too. Some prefer P-384, which doubles the time of
+    a handshake.
     """
-    if os.environ.get("OPENSSL_CONF") != os.devnull:
-        environment = {**os.environ, "OPENSSL_CONF": os.devnull}
-        args = [sys.executable, "-m", "bench", *sys.argv[1:]]
-        os.execve(sys.executable, args, environment)  # noqa: S606 (re-executes this program)
+    if ISOLATED_VARIABLE in os.environ:
+        return
+    environment = {**os.environ, ISOLATED_VARIABLE: "1", "OPENSSL_CONF": os.devnull}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # an installed node does not compile its code
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    script = ["sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    command = [*unshare, *script, sys.executable, "-m", "bench", *sys.argv[1:]]
+    os.execvpe("unshare", command, environment)  # noqa: S606 (re-executes this program)
 
 
 def _raise_timeout(_number: int, _frame: FrameType | None) -> None:
@@ -107,5 +90,5 @@ def _raise_timeout(_number: int, _frame: FrameType | None) -> None:
 
 
 if __name__ == "__main__":
-    _reexec_without_openssl_config()
+    _reexec_isolated()
     sys.exit(main(sys.argv[1:]))

@@ -8,7 +8,6 @@ import contextlib
 import http.client
 import json
 import ssl
-import statistics
 import threading
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -16,7 +15,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from ipaddress import ip_address
-from pathlib import Path
 from typing import Any
 
 from cryptography import x509
@@ -28,7 +26,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from bench import peer
 from bench.loopback_nodes import BenchNode, running_single_node_mesh
-from bench.process_usage import list_process_tree_pids, read_process_tree_pss_mb
 from bench.report import BenchmarkResult, summarize_samples
 
 CLIENTS = 16
@@ -37,38 +34,21 @@ ORDERS_PER_CLIENT = 4
 """Certificates per client and round. An account is limited to 60 orders per hour."""
 ACME_PORT, CHALLENGE_PORT = 14746, 14747
 JOSE = {"Content-Type": "application/jose+json"}
-ACME_MODULES = ("workers.acme", "workers.validator")
 PAUSE_S = 0.01
 
 
-def measure_acme_issuance() -> list[BenchmarkResult]:
-    """Measure order latency, throughput relative to step-ca, and memory use."""
+def measure() -> list[BenchmarkResult]:
     with running_single_node_mesh(f'listen.acme="127.0.0.2:{ACME_PORT}"') as node:
         clients = [_create_invited_acme_client(node, number) for number in range(CLIENTS)]
-        order_times_ms = [
-            clients[0].time_certificate_order() * 1000 for _ in range(2 * ORDERS_PER_CLIENT)
-        ]
-        memory_mb = _measure_acme_memory_mb(node)
         rates, step_ca_rates = [], []
         with _registered_step_ca_clients() as step_ca_clients:
             for _ in range(ROUNDS):
                 rates.append(_measure_certificates_per_s(clients))
-                if step_ca_clients:
-                    step_ca_rates.append(_measure_certificates_per_s(step_ca_clients))
-    note = f"{CLIENTS} clients, {statistics.median(rates):.0f}/s"
-    results = [
-        summarize_samples("acme_order_ms", order_times_ms, unit="ms", better="lower", target=100),
-        summarize_samples("acme_pss_mb", [memory_mb], unit="MB", better="lower", target=30),
-        summarize_samples("acme_certificates_per_s", rates, unit="1/s", better="higher", note=note),
+                step_ca_rates.append(_measure_certificates_per_s(step_ca_clients))
+    return [
+        summarize_samples("acme_per_s", rates, "/s"),
+        summarize_samples("step_ca_acme_per_s", step_ca_rates, "/s"),
     ]
-    if step_ca_rates:
-        ratios = [ours / theirs for ours, theirs in zip(rates, step_ca_rates, strict=True)]
-        note = f"{note} vs. {statistics.median(step_ca_rates):.0f}/s"
-        more = summarize_samples(
-            "acme_vs_step_ca", ratios, unit="x", better="higher", target=1, note=note
-        )
-        results.append(more)
-    return results
 
 
 class AcmeClient:
@@ -197,10 +177,6 @@ def _create_invited_acme_client(node: BenchNode, number: int) -> AcmeClient:
 
 @contextlib.contextmanager
 def _registered_step_ca_clients() -> Iterator[list[AcmeClient]]:
-    """Yield registered step-ca clients, or an empty list if step-ca is not installed."""
-    if not peer.is_step_ca_installed():
-        yield []
-        return
     flags = ("--insecure", "--acme-http-port", str(CHALLENGE_PORT))
     with peer.running_step_ca(*flags) as step_ca, contextlib.ExitStack() as stack:
         clients = []
@@ -253,20 +229,6 @@ def _measure_certificates_per_s(clients: list[AcmeClient]) -> float:
 def _order_certificates(client: AcmeClient) -> None:
     for _ in range(ORDERS_PER_CLIENT):
         client.time_certificate_order()
-
-
-def _measure_acme_memory_mb(node: BenchNode) -> float:
-    """Return the total PSS of the ACME server and the validator."""
-    leader = int((node.paths.run / "supervisord.pid").read_text())
-    programs = {
-        pid: Path(f"/proc/{pid}/cmdline").read_bytes() for pid in list_process_tree_pids(leader)
-    }
-    ours = [
-        pid
-        for pid, line in programs.items()
-        if any(word.encode() in line.split(b"\0") for word in ACME_MODULES)
-    ]
-    return sum(map(read_process_tree_pss_mb, ours))
 
 
 def _compute_jwk_thumbprint(jwk: dict[str, str]) -> str:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bench import copy_transfer, year_old_mesh
+from bench import year_old_mesh
 from bench.ledger_growth import MEGABYTE
 from bench.loopback_nodes import wait_until
 from bench.process_usage import read_disk_writes_mb
@@ -153,7 +153,7 @@ class Simulation:
 
 
 def measure() -> list[BenchmarkResult]:
-    return [*measure_day(30), *measure_day(1), *copy_transfer.measure()]
+    return [*measure_day(30), *measure_day(1)]
 
 
 def measure_day(lifetime_days: int) -> list[BenchmarkResult]:
@@ -173,17 +173,11 @@ def measure_day(lifetime_days: int) -> list[BenchmarkResult]:
         for change in changes:
             delays_min[change.kind].append(simulation.find_delay_s(change) / 60)
     prefix = f"copies_{lifetime_days}d"
+    written_mb = sum(copy.written_bytes for copy in copies) / MEGABYTE
     return [
-        summarize_samples(
-            f"{prefix}_written_mb",
-            [sum(copy.written_bytes for copy in copies) / MEGABYTE],
-            unit="MB",
-            better="lower",
-            target=WRITTEN_MB_MAX,
-            note=f"{len(copies)} x {copies[-1].size_bytes / MEGABYTE:.1f} MB in a day",
-        ),
+        summarize_samples(f"{prefix}_written", [written_mb], "MB", at_most=WRITTEN_MB_MAX),
         *(
-            summarize_samples(f"{prefix}_{kind}_delay_min", values, unit="min", better="lower")
+            summarize_samples(f"{prefix}_{kind}_delay", values, "min")
             for kind, values in delays_min.items()
         ),
     ]

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import resource
 import ssl
-import statistics
 import tempfile
 import time
 from collections import Counter
@@ -13,14 +12,13 @@ from pathlib import Path
 
 import msgspec
 
-from bench import baseline
 from bench.loopback_nodes import (
     PORTS,
     BenchNode,
     hand_over,
     running_primary_and_member,
 )
-from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss_mb
+from bench.process_usage import live_processes_cpu_time_s, read_memory_mb
 from bench.report import BenchmarkResult, summarize_samples
 from broker.common.clock import wall_clock_s
 from broker.server.engine.peers.presence import scale_heartbeat_interval_ms
@@ -120,28 +118,10 @@ async def _request(stream: Stream, line: str, body: bytes = b"") -> bytes:
     return data
 
 
-def measure_fleet() -> list[BenchmarkResult]:
+def measure() -> list[BenchmarkResult]:
     """Measure the primary before and after a handover, and count the heartbeats that failed."""
     with running_primary_and_member() as (atlas, birch):
         return asyncio.run(_run_through_handover(_enroll(atlas, birch), atlas, birch))
-
-
-def compare_with_last_release() -> list[BenchmarkResult]:
-    """Run two such meshes at the same time, and compare the CPU time of their primaries."""
-    with (
-        baseline.install() as python,
-        running_primary_and_member() as current,
-        running_primary_and_member(python=python, network="127.0.1") as earlier,
-    ):
-        ratios = asyncio.run(
-            _compare([(nodes[0], _enroll(*nodes)) for nodes in (current, earlier)])
-        )
-    note = f"the primary of {MEMBERS} members, relative to that of `{baseline.LAST_RELEASE}`"
-    return [
-        summarize_samples(
-            "fleet_cpu_ratio", ratios, unit="ratio", better="lower", target=1.2, note=note
-        )
-    ]
 
 
 def _enroll(primary: BenchNode, standby: BenchNode) -> list[SimulatedMember]:
@@ -151,24 +131,6 @@ def _enroll(primary: BenchNode, standby: BenchNode) -> list[SimulatedMember]:
     states = primary.enroll_stand_in_members(MEMBERS)
     primary.certmesh("standby", "nominate", standby.name, "--wait", "120s")
     return [SimulatedMember(mesh, state, number) for number, state in enumerate(states)]
-
-
-async def _compare(meshes: Sequence[tuple[BenchNode, Sequence[SimulatedMember]]]) -> list[float]:
-    outcomes: Counter[str] = Counter()
-    tasks = [
-        asyncio.create_task(member.run([primary.address], outcomes))
-        for primary, members in meshes
-        for member in members
-    ]
-    await asyncio.sleep(2 * INTERVAL_S)
-    outcomes.clear()
-    samples = [await asyncio.gather(*(_sample_usage(node) for node, _ in meshes)) for _ in range(3)]
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-    if outcomes.keys() != {"ok"}:
-        raise RuntimeError(f"heartbeats failed: {outcomes.most_common(3)}")
-    return [current[0] / earlier[0] for current, earlier in samples]
 
 
 async def _run_through_handover(
@@ -190,26 +152,18 @@ async def _run_through_handover(
     answered = outcomes.pop("ok", 0)
     if answered < MEMBERS * len(addresses) * len(percents):
         raise RuntimeError(f"only {answered} heartbeats were answered: {outcomes.most_common(3)}")
-    failures = f"{answered} were answered {outcomes.most_common(3) or ''}".strip()
-    whole = f"{MEMBERS} members; mean of the intervals before, of and after the handover"
-    steady = f"a heartbeat every {members[0].interval_s:.0f} s"
-    busiest = "the interval in which every member fetches the new bundle"
     return [
-        summarize_samples(name, values, unit=unit, better="lower", target=target, note=note)
-        for name, values, unit, target, note in (
-            ("fleet_failed_heartbeats", [outcomes.total()], "count", 0, failures),
-            ("fleet_cpu_percent", [statistics.mean(percents)], "%", 25, whole),
-            ("fleet_steady_cpu_percent", [before[0], after[0]], "%", None, steady),
-            ("fleet_handover_cpu_percent", [during[0]], "%", None, busiest),
-            ("fleet_pss_mb", [max(sizes_mb)], "MB", 400, "the highest of the three"),
-        )
+        summarize_samples("fleet_failed_heartbeats", [outcomes.total()], "", at_most=0),
+        summarize_samples("fleet_cpu", [before[0], after[0]], "%"),
+        summarize_samples("fleet_handover_cpu", [during[0]], "%"),
+        summarize_samples("fleet_memory", [max(sizes_mb)], "MB"),
     ]
 
 
 async def _sample_usage(node: BenchNode) -> tuple[float, float]:
-    """Return a node's share of one core in percent, and its PSS in MB."""
+    """Return a node's share of one core in percent, and its memory in MB."""
     pid = node.read_supervisord_pid()
     before_s = live_processes_cpu_time_s(pid)
     await asyncio.sleep(INTERVAL_S)
     percent = (live_processes_cpu_time_s(pid) - before_s) / INTERVAL_S * 100
-    return percent, read_process_tree_pss_mb(pid)
+    return percent, read_memory_mb(pid)

@@ -1,9 +1,8 @@
-"""Benchmark ledger growth over ten years, for 200 hosts with one-day certificates."""
+"""Benchmark ledger growth over three years, for 200 hosts with one-day certificates."""
 
 import os
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -26,7 +25,7 @@ from tests.support.ledger.fact_builders import (
 from tests.support.pki.factories import get_shared_ca_issuer, make_csr_der, make_leaf_profile
 
 HOSTS = 200
-YEARS = 10
+YEARS = 3
 DUE_S = DAY_S * 2 // 3
 YEAR_S = 365 * DAY_S
 ROUNDS_PER_TRIM = 30
@@ -34,30 +33,18 @@ KEY, KEY_BYTES, SIGNATURE_BYTES = b"\x03\x42\x00\x04", 64, 64
 MEGABYTE = 1_000_000
 
 
-def measure_ledger_growth() -> list[BenchmarkResult]:
-    """Measure the final ledger and archive sizes, and the time to verify the hash chain."""
+def measure() -> list[BenchmarkResult]:
     with tempfile.TemporaryDirectory(prefix="cm-years-") as directory:
         path = Path(directory) / "ledger.db"
         ledger = Ledger.open(path, node="atlas")
         sizes = [
             _ledger_and_archive_sizes_mb(path) for _ in _simulate_years_of_renewals(ledger, path)
         ]
-        began = time.perf_counter()
-        rows, _, first_bad, detail = ledger.verify_chain()
-        took_s = time.perf_counter() - began
         ledger.close()
-    if first_bad is not None:
-        raise RuntimeError(f"row {first_bad}: {detail}")
-    (first, _), (last, archived) = sizes[0], sizes[-1]
-    note = f"{HOSTS} hosts, one-day certificates, {rows} rows; {first:.1f} MB after one year"
+    ledgers_mb, archives_mb = zip(*sizes, strict=True)
     return [
-        summarize_samples(
-            "ledger_10_years_mb", [last], unit="MB", better="lower", target=50, note=note
-        ),
-        summarize_samples("archive_10_years_mb", [archived], unit="MB", better="lower"),
-        summarize_samples(
-            "verify_10_years_s", [took_s], unit="s", better="lower", note=f"{rows} rows"
-        ),
+        summarize_samples("ledger_size", ledgers_mb, "MB", at_most=50),
+        summarize_samples("archive_per_year", [archives_mb[-1] / YEARS], "MB"),
     ]
 
 

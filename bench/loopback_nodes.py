@@ -21,6 +21,7 @@ import msgspec
 from bench.standalone_broker import RawBrokerClient
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import load_settings
+from broker.server.cluster.backup import copy_store
 from broker.wire.failover import StepDown, StepDownAnswer
 from broker.wire.ids import Service
 from broker.wire.messages import AnyReply
@@ -29,18 +30,8 @@ from tests.support.workers.fake_members import FakeMembers, FakeMemberState
 
 T = TypeVar("T")
 PORTS = ("14742", "14743")
-GRACE_MS = 4_000
-TICK_MS = 500
-STAGGER_MS = 1_000
 TIMEOUT_S = 90.0
 POLL_S = 0.002
-FAST_TIMERS = (
-    f'failover.tick="{TICK_MS}ms"',
-    f'failover.grace="{GRACE_MS}ms"',
-    f'failover.stagger="{STAGGER_MS}ms"',
-    'heartbeat.interval="500ms"',
-)
-"""Short timers for failover benchmarks. At this rate, three nodes keep two cores busy."""
 SETTINGS = (
     'renewal.attempt_every="0s"',
     "discovery.mdns=false",
@@ -104,6 +95,10 @@ def wait_until(probe: Callable[[], object], what: str) -> float:
     return time.perf_counter()
 
 
+def wait_for_first_copy(member: BenchNode) -> None:
+    wait_until(lambda: copy_store.list_files(member.paths.kept_backups), "the member's first copy")
+
+
 def fetch_node_status(client: RawBrokerClient) -> NodeView:
     """Return the node's current state."""
     return require_reply_type(client.ask(GetNode()), NodeView)
@@ -121,22 +116,6 @@ def require_reply_type(reply: AnyReply, kind: type[T]) -> T:
     if not isinstance(reply, kind):
         raise TypeError(f"request failed: {reply}")
     return reply
-
-
-@contextlib.contextmanager
-def running_three_node_mesh(
-    python: str = sys.executable,
-) -> Iterator[tuple[BenchNode, BenchNode, BenchNode]]:
-    """Create a mesh with atlas as primary, birch as standby and cedar as a member."""
-    options = _build_setup_cli_options((*FAST_TIMERS, *SETTINGS))
-    with _create_temporary_nodes("atlas", "birch", "cedar") as (atlas, birch, cedar):
-        for node in (atlas, birch, cedar):
-            node.python = python
-        _create_mesh_and_start_node(atlas, options)
-        for node in (birch, cedar):
-            _join_and_start_node(atlas, node, options)
-        atlas.certmesh("standby", "nominate", "birch", "--wait", "60s")
-        yield atlas, birch, cedar
 
 
 @contextlib.contextmanager
@@ -173,8 +152,8 @@ def running_primary_and_member(
     python: str = sys.executable,
     network: str = "127.0.0",
 ) -> Iterator[list[BenchNode]]:
-    """Run a primary and a member with default settings, except that they stay on loopback."""
-    options = _build_setup_cli_options(("discovery.mdns=false", 'listen.metrics=""', *settings))
+    """Run a primary and a member with default settings, apart from their ports."""
+    options = _build_setup_cli_options(('listen.metrics=""', *settings))
     with _create_temporary_nodes("atlas", *members, network=network) as (atlas, *others):
         for node in (atlas, *others):
             node.python = python

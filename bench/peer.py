@@ -43,13 +43,11 @@ class StepCA:
         home: Its STEPPATH directory.
         process: The server process.
         token_key: The provisioner key that signs one-time tokens.
-        start_s: The time from launch to the first successful connection.
     """
 
     home: Path
     process: subprocess.Popen[bytes]
     token_key: ECKey
-    start_s: float
 
     @property
     def root(self) -> str:
@@ -106,13 +104,11 @@ def make_rekey_request_body(csr: str) -> bytes:
     return json.dumps({"csr": csr}).encode()
 
 
-def is_step_ca_installed() -> bool:
-    return all((PROGRAMS / name).exists() for name in ("step", "step-ca"))
-
-
 @contextlib.contextmanager
 def running_step_ca(*flags: str) -> Iterator[StepCA]:
     """Run `step ca init`, then start step-ca with the given flags."""
+    if not (PROGRAMS / "step-ca").exists():
+        raise RuntimeError("step-ca is missing; run: make services")
     home = Path(tempfile.mkdtemp(prefix="cmq-", dir="/tmp"))
     environment = {**os.environ, "STEPPATH": str(home)}
     password_file = home / "password"
@@ -131,12 +127,10 @@ def running_step_ca(*flags: str) -> Iterator[StepCA]:
         program = [str(PROGRAMS / "step-ca"), str(home / "config/ca.json")]
         program += ["--password-file", str(password_file), *flags]
         with (home / "log").open("wb") as log:
-            began = time.perf_counter()
             process = subprocess.Popen(program, env=environment, stdout=log, stderr=log)
         try:
-            peer = StepCA(home, process, key, 0.0)
+            peer = StepCA(home, process, key)
             _wait_until_listening(peer)
-            peer.start_s = time.perf_counter() - began
             yield peer
         finally:
             process.terminate()

@@ -23,20 +23,11 @@ WARM_UP = 2
 REST_S = 0.3
 
 
-def measure_renewal_latency() -> list[BenchmarkResult]:
+def measure() -> list[BenchmarkResult]:
     """Measure the time from a renewal request until the new certificate is installed."""
     with primary_with_one_member_at_a_time() as (_, members):
         took = [took_ms for member in members for took_ms in _time_renewals_ms(member)]
-    return [
-        summarize_samples(
-            "renewal_p50_ms",
-            took,
-            unit="ms",
-            better="lower",
-            target=50,
-            note="a CA and a member: key, CSR, mutual TLS, durable issue, install",
-        )
-    ]
+    return [summarize_samples("renewal", took, "ms")]
 
 
 def _time_renewals_ms(member: BenchNode) -> list[float]:

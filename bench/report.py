@@ -1,129 +1,95 @@
-"""Format benchmark results and store them in `bench/out/latest.json`."""
+"""The results of the benchmarks, and `results.json`, from which the manual takes its figures."""
 
-import functools
 import os
 import platform
 import re
 import statistics
 import subprocess
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-OUT = Path("bench/out/latest.json")
-SCHEMA = "certmesh.bench/1"
+RESULTS = Path(__file__).with_name("results.json")
 
 
-class BenchmarkResult(msgspec.Struct, frozen=True):
-    """One measurement: the median of `runs` samples and their (lowest, highest) spread.
-
-    Each result records its own commit, because benchmarks can be run separately.
-    """
+class BenchmarkResult(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The median of `runs` samples, their lowest and highest, and the target for the median."""
 
     name: str
     value: float
     unit: str
-    better: str
-    target: float | None
     runs: int
     spread: tuple[float, float]
-    note: str = ""
-    commit: str = ""
+    at_most: float | None = None
+    at_least: float | None = None
+
+    @property
+    def target(self) -> str:
+        if self.at_most is not None:
+            return f"at most {self.at_most:g}"
+        return "" if self.at_least is None else f"at least {self.at_least:g}"
+
+    @property
+    def misses_target(self) -> bool:
+        is_too_high = self.at_most is not None and self.value > self.at_most
+        return is_too_high or (self.at_least is not None and self.value < self.at_least)
 
 
-class BenchmarkReport(msgspec.Struct, frozen=True):
-    """The contents of `latest.json`."""
+class BenchmarkRun(msgspec.Struct, frozen=True):
+    """The latest run of one benchmark."""
 
-    schema: str
+    release: str
     commit: str
-    machine: dict[str, object]
+    machine: str
     results: list[BenchmarkResult]
 
 
 def summarize_samples(
     name: str,
     values: Sequence[float],
-    *,
     unit: str,
-    better: str,
-    target: float | None = None,
-    note: str = "",
+    *,
+    at_most: float | None = None,
+    at_least: float | None = None,
 ) -> BenchmarkResult:
-    """Return the median of `values` with its spread."""
-    return BenchmarkResult(
-        name,
-        round(statistics.median(values), 4),
-        unit,
-        better,
-        target,
-        len(values),
-        (round(min(values), 4), round(max(values), 4)),
-        note,
-        get_current_commit_hash(),
-    )
-
-
-def is_benchmark_target_met(row: BenchmarkResult) -> bool | None:
-    """Return whether the target is met, or None if there is no target."""
-    if row.target is None:
-        return None
-    return row.value <= row.target if row.better == "lower" else row.value >= row.target
+    spread = (round(min(values), 4), round(max(values), 4))
+    median = round(statistics.median(values), 4)
+    return BenchmarkResult(name, median, unit, len(values), spread, at_most, at_least)
 
 
 def format_results_table(rows: Sequence[BenchmarkResult]) -> str:
-    """Return the results as aligned text."""
-    lines = [f"{'name':34} {'median':>12} {'unit':6} {'target':>9}  {'met':4} spread"]
-    for row in rows:
-        bound = (
-            "-" if row.target is None else f"{'<=' if row.better == 'lower' else '>='}{row.target}"
-        )
-        met = {None: "-", True: "yes", False: "NO"}[is_benchmark_target_met(row)]
-        spread = f"{row.spread[0]:g} .. {row.spread[1]:g} ({row.runs})"
-        lines.append(
-            f"{row.name:34} {row.value:12g} {row.unit:6} {bound:>9}  {met:4} {spread}"
-            + (f"  {row.note}" if row.note else "")
-        )
-    return "\n".join(lines)
-
-
-def write(rows: Sequence[BenchmarkResult]) -> Path:
-    """Merge `rows` into the saved report and return its path."""
-    OUT.parent.mkdir(parents=True, exist_ok=True)
-    known = {row.name: row for row in read().results} if OUT.exists() else {}
-    known |= {row.name: row for row in rows}
-    report = BenchmarkReport(
-        SCHEMA, get_current_commit_hash(), _describe_machine(), list(known.values())
+    return "\n".join(
+        f"{row.name:30} {row.value:10g} {row.unit:4} {row.spread[0]:g} .. {row.spread[1]:g} "
+        f"({row.runs})  {row.target}{', MISSED' if row.misses_target else ''}"
+        for row in rows
     )
-    OUT.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2))
-    return OUT
 
 
-def read() -> BenchmarkReport:
-    """Return the saved report.
-
-    Raises:
-        OSError: No report exists.
-    """
-    return msgspec.json.decode(OUT.read_bytes(), type=BenchmarkReport)
+def read() -> dict[str, BenchmarkRun]:
+    """Return the saved runs by the name of their benchmark."""
+    return msgspec.json.decode(RESULTS.read_bytes(), type=dict[str, BenchmarkRun])
 
 
-@functools.cache
-def get_current_commit_hash() -> str:
-    """Return the abbreviated hash of HEAD."""
-    found = subprocess.run(
-        ["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=False
-    )
-    return found.stdout.strip() or "unknown"
+def save(benchmark: str, results: list[BenchmarkResult]) -> None:
+    """Replace the saved run of one benchmark."""
+    run = BenchmarkRun(get_release(), _get_commit(), _describe_machine(), results)
+    content = msgspec.json.encode(dict(sorted((read() | {benchmark: run}).items())))
+    RESULTS.write_bytes(msgspec.json.format(content) + b"\n")
 
 
-def _describe_machine() -> dict[str, object]:
+def get_release() -> str:
+    project = tomllib.loads((RESULTS.parents[1] / "pyproject.toml").read_text(encoding="utf-8"))
+    return str(project["project"]["version"])
+
+
+def _get_commit() -> str:
+    command = ["git", "rev-parse", "--short", "HEAD"]
+    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
+
+
+def _describe_machine() -> str:
     model = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    return {
-        "processor": model[1] if model else "unknown",
-        "cores": os.cpu_count(),
-        "load": round(os.getloadavg()[0], 1),
-        "architecture": platform.machine(),
-        "kernel": platform.release(),
-        "python": platform.python_version(),
-    }
+    processor = model[1] if model else platform.machine()
+    return f"{os.cpu_count()} cores ({processor}) with Python {platform.python_version()}"

@@ -96,7 +96,7 @@ def make_csr(host: str) -> bytes:
 
 
 @contextmanager
-def temporary_mesh_home(members: int = 0, *, due: bool = False) -> Iterator[Paths]:
+def temporary_mesh_home(members: int = 0) -> Iterator[Paths]:
     """Create a mesh with `members` enrolled hosts and no running process."""
     home = Path(tempfile.mkdtemp(prefix="cmb-", dir="/tmp"))
     settings_file = home / "certmesh.toml"
@@ -112,7 +112,7 @@ def temporary_mesh_home(members: int = 0, *, due: bool = False) -> Iterator[Path
     )
     paths = resolve_node_paths(settings_file, load_settings(settings_file))
     try:
-        append_members_to_ledger(paths, members, due=due)
+        append_members_to_ledger(paths, members)
         yield paths
     finally:
         shutil.rmtree(home, ignore_errors=True)
@@ -130,19 +130,19 @@ def run_broker_process(paths: Paths) -> Iterator[subprocess.Popen[bytes]]:
         process.wait(10)
 
 
-def append_members_to_ledger(paths: Paths, count: int, *, due: bool) -> None:
+def append_members_to_ledger(paths: Paths, count: int) -> None:
     """Append `count` members directly to the ledger, in batches."""
     ledger = Ledger.open(paths.ledger, node="atlas")
     now = wall_clock_s()
     for group in _split_into_batches(range(count), 500):
         ledger.begin()
         for number in group:
-            _append_enrolled_member(ledger, number, now, due=due)
+            _append_enrolled_member(ledger, number, now)
         ledger.commit()
     ledger.close()
 
 
-def _append_enrolled_member(ledger: Ledger, number: int, now: UnixSeconds, *, due: bool) -> None:
+def _append_enrolled_member(ledger: Ledger, number: int, now: UnixSeconds) -> None:
     host = f"m{number:07d}"
     member_id = hashlib.sha256(host.encode()).hexdigest()[:32]
     name = f"{host}.home.internal"
@@ -156,7 +156,7 @@ def _append_enrolled_member(ledger: Ledger, number: int, now: UnixSeconds, *, du
             key_hash=hashlib.sha256(member_id.encode()).hexdigest(),
             not_before=now,
             not_after=UnixSeconds(now + 30 * 86_400),
-            renew_at=UnixSeconds(now - 10 if due else now + 20 * 86_400),
+            renew_at=UnixSeconds(now + 20 * 86_400),
             certificate=b"\x30\x00" + os.urandom(600),
         ),
         actor="bench",

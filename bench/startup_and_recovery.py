@@ -1,9 +1,8 @@
-"""Benchmark node startup, recovery from SIGKILL, and CLI startup."""
+"""Benchmark a node's start and stop, and its recovery from killed and hung processes."""
 
 import os
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -14,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from bench.report import BenchmarkResult, summarize_samples
-from bench.standalone_broker import RawBrokerClient, append_members_to_ledger
+from bench.standalone_broker import RawBrokerClient
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import load_settings
 from broker.wire.ids import Service
@@ -23,44 +22,36 @@ from broker.wire.node import GetNode, ListWorkers, WorkersView
 CERTMESH = [sys.executable, "-m", "broker.cli"]
 STARTS = 3
 KILLS = 5
-MEMBERS = 100_000
+WORKERS = ("heartbeat", "renewal-0", "roster-sync", "failover", "gateway", "approval", "console")
 TIMEOUT_S = 30
 STARTSECS_MS = 1000
 """Must match `startsecs` in supervisord.conf."""
 SETTLED_S = 1.0
-POLL_S = 0.05
+POLL_S, RESTART_POLL_S = 0.05, 0.002
 ARGUMENTS = [
     *("init", "bench", "--node-name", "atlas", "--listen", "127.0.0.1", "--yes"),
     *("--enroll-port", "15742", "--mesh-port", "15743", "--json"),
-    *("--setting", "discovery.mdns=false", "--setting", "log.level='warning'"),
     *("--setting", "listen.metrics=''"),
 ]
 
 
-def measure_startup_and_recovery() -> list[BenchmarkResult]:
+def measure() -> list[BenchmarkResult]:
+    """Measure a node with default settings. The targets are the bounds of the fault matrix."""
     with temporary_node_home() as paths:
-        starts, stop_ratios = [], []
+        starts_s, stops_s = [], []
         for _ in range(STARTS):
-            starts.append(_time_call_s(lambda: certmesh(paths, "up")))
-            stop_ratios.append(_time_call_s(lambda: certmesh(paths, "down")) / starts[-1])
-        append_members_to_ledger(paths, MEMBERS, due=False)
+            starts_s.append(_time_call_s(lambda: certmesh(paths, "up")))
+            stops_s.append(_time_call_s(lambda: certmesh(paths, "down")))
         certmesh(paths, "up")
-        broker_recovery_s = [measure_broker_recovery_s(paths) for _ in range(KILLS)]
-        worker_recovery_s = [measure_worker_recovery_s(paths, "heartbeat") for _ in range(KILLS)]
-        certmesh(paths, "down")
-    note = f"{MEMBERS} members"
+        broker_s = [measure_broker_recovery_s(paths) for _ in range(KILLS)]
+        workers_s = [measure_worker_recovery_s(paths, name) for name in WORKERS]
+        hung_s = measure_worker_recovery_s(paths, "heartbeat", signal.SIGSTOP)
     return [
-        summarize_samples("up_to_ready_s", starts, unit="s", better="lower", target=1.5),
-        summarize_samples("down_to_up_ratio", stop_ratios, unit="ratio", better="lower", target=1),
-        summarize_samples(
-            "broker_recovery_s", broker_recovery_s, unit="s", better="lower", target=0.4, note=note
-        ),
-        summarize_samples(
-            "worker_recovery_s", worker_recovery_s, unit="s", better="lower", target=0.12
-        ),
-        summarize_samples(
-            "cli_help_ms", _time_cli_help_ms(), unit="ms", better="lower", target=100
-        ),
+        summarize_samples("start", starts_s, "s", at_most=5),
+        summarize_samples("stop", stops_s, "s", at_most=5),
+        summarize_samples("broker_restart", broker_s, "s", at_most=1),
+        summarize_samples("worker_restart", workers_s, "s", at_most=1.5),
+        summarize_samples("hung_worker_restart", [hung_s], "s", at_most=18),
     ]
 
 
@@ -104,7 +95,7 @@ def measure_broker_recovery_s(paths: Paths) -> float:
         raise TypeError(f"request failed: {view}")
     pid = view.broker_pid
     started = time.perf_counter()
-    _send_sigkill(pid)
+    _send_signal(pid, signal.SIGKILL)
     client = RawBrokerClient(paths, Service.CONSOLE)
     client.ask(GetNode())
     took = time.perf_counter() - started
@@ -112,16 +103,17 @@ def measure_broker_recovery_s(paths: Paths) -> float:
     return took
 
 
-def measure_worker_recovery_s(paths: Paths, instance: str) -> float:
-    """Return seconds from SIGKILL of a worker to its next READY."""
+def measure_worker_recovery_s(paths: Paths, instance: str, number: int = signal.SIGKILL) -> float:
+    """Return seconds from a signal to a worker until its replacement's READY."""
     wait_until_program_is_stable(paths, instance)
     client = RawBrokerClient(paths, Service.CONSOLE)
     pid = _get_ready_worker_pid(client, instance)
     started = time.perf_counter()
-    _send_sigkill(pid)
+    _send_signal(pid, number)
     while _get_ready_worker_pid(client, instance) in {pid, 0}:
         if time.perf_counter() - started > TIMEOUT_S:
             raise TimeoutError(f"{instance} did not restart")
+        threading.Event().wait(RESTART_POLL_S)
     took = time.perf_counter() - started
     client.close()
     return took
@@ -160,11 +152,11 @@ def _is_program_running(client: RawBrokerClient, program: str) -> bool:
     )
 
 
-def _send_sigkill(pid: int) -> None:
+def _send_signal(pid: int, number: int) -> None:
     # A worker that has not started has PID 0, and kill(0) would signal this process group.
     if pid <= 1:
         raise RuntimeError(f"refusing to kill PID {pid}")
-    os.kill(pid, signal.SIGKILL)
+    os.kill(pid, number)
 
 
 def _get_ready_worker_pid(client: RawBrokerClient, instance: str) -> int:
@@ -173,14 +165,3 @@ def _get_ready_worker_pid(client: RawBrokerClient, instance: str) -> int:
         raise TypeError(f"request failed: {reply}")
     found = [w.pid for w in reply.workers if w.instance == instance and w.liveness == "ready"]
     return found[0] if found else 0
-
-
-def _time_cli_help_ms() -> list[float]:
-    certmesh = Path(sys.executable).parent / "certmesh"
-    command = [str(certmesh), "--help"] if certmesh.exists() else [*CERTMESH, "--help"]
-    times = []
-    for _ in range(8):
-        started = time.perf_counter()
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        times.append((time.perf_counter() - started) * 1000)
-    return [*times[1:6], statistics.median(times[1:])]

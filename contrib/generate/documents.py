@@ -24,7 +24,7 @@ from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyRequest
 from broker.wire.profiles import PROFILES
 from broker.wire.reasons import Reason
-from contrib.generate import monitoring, problems, reference
+from contrib.generate import figures, monitoring, problems, reference
 from contrib.generate.completions import render_completion_table
 from contrib.generate.markdown_tables import (
     get_docstring_first_line,
@@ -44,7 +44,10 @@ GENERATED_PAGES = (
         DOCS / "reference" / f"{name}.md"
         for name in ("commands", "errors", "problems", "settings", "http", "states")
     ),
+    DOCS / "reference" / "performance.md",
+    DOCS / "contributing" / "benchmarks.md",
     DOCS / "contributing" / "phases.md",
+    ROOT / "README.md",
     ROOT / "tests" / "broker" / "wire" / "messages.md",
     ROOT / "tests" / "system" / "rights" / "permissions.md",
 )
@@ -83,6 +86,7 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "metrics": monitoring.render_metrics_table,
         "alerts": monitoring.render_alerts_table,
         "log-events": monitoring.render_log_events_table,
+        **figures.get_generators(),
     }
 
 

@@ -17,8 +17,8 @@ ROOT = Path(__file__).parents[2]
 PACKAGES = ("broker", "workers", "tests", "contrib", "bench")
 DIRECTORIES = (*PACKAGES, "docs", ".ci")
 NOT_CODE = frozenset({".md", ".png", ".svg", ".txt"})
-SKIPPED = frozenset({"CHANGELOG.md", "docs/contributing/benchmarks.md"})
-"""The changelog describes the past, and the benchmarks compose their names at run time."""
+SKIPPED = frozenset({"CHANGELOG.md"})
+"""The changelog describes the past."""
 FOREIGN_NAMES = frozenset(
     {
         "ERR_CERT_COMMON_NAME_INVALID",

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from bench import report
 from broker.server.monitoring.health.rules import RULES
-from contrib.generate import problems
+from contrib.generate import figures, problems
 from contrib.generate.documents import (
     DOCS,
     GENERATED_PAGES,
@@ -25,6 +26,16 @@ def test_every_section_generator_is_used_by_a_page() -> None:
     assert [
         name for name in get_doc_section_generators("") if f"<!-- {name} -->" not in texts
     ] == []
+
+
+def test_every_figure_is_from_this_release_and_has_one_place() -> None:
+    runs = report.read().values()
+    roles = [f"{role}_{name}" for role in figures.ROLES for name in figures.ROLE_FIGURES]
+    shown = [*roles, *(name for table in figures.TABLES.values() for name in table)]
+    assert sorted(shown) == sorted(result.name for run in runs for result in run.results)
+    assert {run.release.rpartition(".")[0] for run in runs} == {
+        report.get_release().rpartition(".")[0]
+    }
 
 
 def test_every_setting_has_a_description() -> None:

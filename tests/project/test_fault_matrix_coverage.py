@@ -16,12 +16,6 @@ from contrib.generate.reliability.marks import (
     group_tests_by_mark,
     parse_coverage_annotations,
 )
-from contrib.generate.reliability.recovery_time_measurements import (
-    SavedMeasurements,
-    load_saved_measurements,
-    save_measurements,
-    summarize_samples,
-)
 
 ROWS, PROMISED = 60, 16
 
@@ -46,14 +40,6 @@ def test_every_coverage_mark_refers_to_an_existing_fault_or_guarantee() -> None:
 
 def test_marks_appear_only_in_test_or_module_docstrings() -> None:
     assert files_with_misplaced_marks() == ()
-
-
-def test_every_measurement_named_in_the_fault_matrix_is_implemented() -> None:
-    named = {name for row in rows() for name in row.figures}
-    source = (Path(__file__).parents[2] / "contrib/generate/reliability/measure.py").read_text(
-        encoding="utf-8"
-    )
-    assert {name for name in named if f'"{name}"' not in source} == set()
 
 
 @pytest.mark.parametrize(
@@ -82,22 +68,3 @@ def test_coverage_marks_must_be_inside_the_project_and_are_deduplicated(tmp_path
     assert group_tests_by_mark(
         (FaultCoverageAnnotation("row 1", "x"), FaultCoverageAnnotation("row 1", "x"))
     ) == {"row 1": ("x",)}
-
-
-def test_measurement_median_is_compared_with_its_bound_and_saving_keeps_other_results(
-    tmp_path: Path,
-) -> None:
-    assert summarize_samples("a", "A", [0.4, 0.5, 3.0], 1.0).is_within_bound
-    assert not summarize_samples("a", "A", [0.4, 1.5, 3.0], 1.0).is_within_bound
-    with pytest.raises(ValueError, match="no samples"):
-        summarize_samples("a", "A", [], 1.0)
-    path = tmp_path / "measured.json"
-    assert load_saved_measurements(path) == SavedMeasurements()
-    save_measurements(
-        (summarize_samples("a", "A", [1.0], 2.0), summarize_samples("b", "B", [1.0], 2.0)), path
-    )
-    save_measurements((summarize_samples("a", "A", [3.0], 2.0),), path)
-    assert [(one.name, one.is_within_bound) for one in load_saved_measurements(path).figures] == [
-        ("a", False),
-        ("b", True),
-    ]

@@ -1,4 +1,4 @@
-"""Generate the reliability tables, measure recovery times, or list the tests for a mark."""
+"""Generate the reliability tables, or list the tests for a mark."""
 
 import argparse
 import sys
@@ -16,14 +16,11 @@ from contrib.generate.reliability.marks import (
 
 
 def main() -> int:
-    """Run the command. Return 1 if a test is missing or a bound is exceeded."""
+    """Run the command. Return 1 if a test is missing."""
     parser = argparse.ArgumentParser(
         prog="python -m contrib.generate.reliability", description=__doc__
     )
     parser.add_argument("--write", action="store_true", help="regenerate the tables in the docs")
-    parser.add_argument("--measure", action="store_true", help="measure, then regenerate")
-    parser.add_argument("--times", type=int, default=20, help="number of kills per program")
-    parser.add_argument("--only", default="", help="run only measurements with this prefix")
     parser.add_argument("--open", action="store_true", help="list rows and promises without a test")
     parser.add_argument("--show", metavar="MARK", help='list tests for a mark: "row 14", "P12"')
     args = parser.parse_args()
@@ -41,18 +38,12 @@ def main() -> int:
         tests = group_tests_by_mark(collect_coverage_annotations()).get(args.show, ())
         _print_lines_and_get_exit_status(list(tests))
         return 0 if tests else 1
-    missed: list[str] = []
-    if args.measure:
-        # Imported late, because only this option needs the benchmark package.
-        from contrib.generate.reliability.measure import run_and_save_measurements  # noqa: PLC0415
-
-        missed = run_and_save_measurements(args.times, args.only)
-    if args.write or args.measure:
+    if args.write:
         for page in PAGES:
             page.write_text(
                 update_generated_tables(page.read_text(encoding="utf-8")), encoding="utf-8"
             )
-    return _print_lines_and_get_exit_status(missed)
+    return 0
 
 
 def _print_lines_and_get_exit_status(lines: list[str]) -> int:

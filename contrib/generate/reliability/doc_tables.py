@@ -11,11 +11,6 @@ from contrib.generate.reliability.marks import (
     collect_coverage_annotations,
     group_tests_by_mark,
 )
-from contrib.generate.reliability.recovery_time_measurements import (
-    MeasurementSummary,
-    SavedMeasurements,
-    load_saved_measurements,
-)
 from tests.support.safety_rule_mutations import load_safety_rule_mutations
 
 PAGES = (
@@ -29,12 +24,11 @@ _TEXT = str.maketrans({"|": "\\|"})
 
 def render_reliability_tables() -> dict[str, str]:
     """Return each generated table, keyed by its marker name."""
-    tests, measured = group_tests_by_mark(collect_coverage_annotations()), load_saved_measurements()
+    tests = group_tests_by_mark(collect_coverage_annotations())
     return {
         "promises": _render_guarantees_table(),
         "promise-tests": _render_guarantee_tests(tests),
-        "faults": _render_fault_matrix(tests, measured),
-        "figures": _render_measurements_table(measured),
+        "faults": _render_fault_matrix(tests),
         "guards": _render_safety_rule_table(),
     }
 
@@ -77,11 +71,11 @@ def _render_guarantee_tests(tests: dict[str, tuple[str, ...]]) -> str:
     return "\n".join(lines)
 
 
-def _render_fault_matrix(tests: dict[str, tuple[str, ...]], measured: SavedMeasurements) -> str:
+def _render_fault_matrix(tests: dict[str, tuple[str, ...]]) -> str:
     lines = ["| Row | Fault | Guarantee | Bound | Tests |", "|---|---|---|---|---|"]
     lines += [
         f"| {row.number} | {_escape_table_cell(row.fault)} | {_escape_table_cell(row.guarantee)} "
-        f"| {_format_bound_with_measurements(row.bound, row.figures, measured)} | "
+        f"| {_escape_table_cell(row.bound)} | "
         f"{_format_test_names_cell(tests.get(row.docstring_coverage_label, ()))} |"
         for row in rows()
     ]
@@ -100,41 +94,6 @@ def _render_safety_rule_table() -> str:
 
 def _format_safety_rule_test_name(test: str) -> str:
     return _shorten_test_name(test) if "::" in test else test
-
-
-def _render_measurements_table(measured: SavedMeasurements) -> str:
-    if not measured.figures:
-        return "No measurements yet. Run `python -m contrib.generate.reliability --measure`."
-    lines = [
-        "| Measurement | Median | p99 | Min, max | Samples | Bound on the median |",
-        "|---|---|---|---|---|---|",
-        *(_render_measurement_row(one) for one in measured.figures),
-        "",
-        f"Measured on {measured.hardware}, at commit {measured.commit}.",
-    ]
-    return "\n".join(lines)
-
-
-def _render_measurement_row(one: MeasurementSummary) -> str:
-    verdict = "" if one.is_within_bound else " **not met**"
-    return (
-        f"| {_escape_table_cell(one.what)} | {one.median:g} {one.unit} | {one.p99:g} {one.unit} "
-        f"| {one.low:g}, {one.high:g} | {one.n} | {one.bound:g} {one.unit}{verdict} |"
-    )
-
-
-def _format_bound_with_measurements(
-    bound: str, figures: Sequence[str], measured: SavedMeasurements
-) -> str:
-    last = _format_medians(figures, measured)
-    return (
-        _escape_table_cell(bound) if not last else f"{_escape_table_cell(bound)}; measured {last}"
-    )
-
-
-def _format_medians(figures: Sequence[str], measured: SavedMeasurements) -> str:
-    found = [measured.find_by_name(name) for name in figures]
-    return ", ".join(f"{one.median:g} {one.unit}" for one in found if one is not None)
 
 
 def _format_test_names_cell(tests: Sequence[str]) -> str:

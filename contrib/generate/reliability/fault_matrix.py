@@ -9,14 +9,13 @@ MATRIX = Path(__file__).with_name("matrix.toml")
 
 
 class FaultMatrixRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One fault, with its guarantee, its bound and the names of its measurements."""
+    """One fault, with its guarantee and its bound."""
 
     number: int
     area: str
     fault: str
     guarantee: str
     bound: str = ""
-    figures: tuple[str, ...] = ()
 
     @property
     def docstring_coverage_label(self) -> str:

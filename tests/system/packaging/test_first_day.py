@@ -41,7 +41,7 @@ SERVERS = {"atlas": ("caddy",), "birch": ("nginx",), "cedar": ()}
 HOSTS = f"""127.0.0.1 localhost
 {ADDRESSES["atlas"]} atlas photos.lan
 {ADDRESSES["birch"]} birch wiki.lan birch.local
-{ADDRESSES["cedar"]} cedar
+{ADDRESSES["cedar"]} cedar cedar.local
 """
 SITES = {"https://wiki.lan/": "HTTPS works for wiki.lan", "https://photos.lan/": "the photos"}
 USER_SETUP = """
@@ -127,32 +127,30 @@ def test_tutorial_works_as_written_and_a_new_browser_trusts_its_sites(
             check_member_serves_root_and_crl_without_the_primary(runner, tmp_path, fingerprint)
 
 
-def test_readme_serves_a_site_from_one_machine_and_then_adds_a_standby(
+def test_readme_serves_a_site_from_each_of_two_machines_and_then_adds_a_standby(
     runner: DebianTutorialRunner, tmp_path: Path
 ) -> None:
-    """The first machine is birch, which has nginx. A hosts entry stands in for Avahi."""
+    """The first machine is birch, because Caddy has atlas's ports. Hosts entries replace Avahi."""
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     text = (  # the other sections show a larger mesh
         readme[readme.index("## Serve your first") : readme.index("## Watch the mesh")]
         + readme[readme.index("## Add a standby") : readme.index("## Lock out a lost")]
     )
-    first_site, second_host = (
-        text.replace("birch", "cedar").replace("atlas", "birch").split("## Add a second host")
-    )
-    install_servers, *steps = parse_documented_commands(first_site)
-    assert install_servers.line == "sudo apt install nginx avahi-daemon"
-    for step in steps:
-        assert step.machine == "birch"
-        output = runner.run_step(step)
+    install_debian_packages(runner.hosts["cedar"], "nginx")
+    transcript = ""
+    for step in parse_documented_commands(text.replace("birch", "cedar").replace("atlas", "birch")):
+        if step.line != "sudo apt install nginx avahi-daemon":
+            transcript += (output := runner.run_step(step))
         if "--for nginx" in step.line:
             runner.paste(step.machine, output[output.index("sudo test") :])
+    assert not re.findall(r"(?i)profile|TOTP|one-time code", transcript)
     visit = """
     curl -sSf -o "$1" http://birch.local:7647/root.pem
-    curl -sSf --cacert "$1" https://birch.local/
+    curl -sSf --cacert "$1" "https://$2/"
     """
-    assert runner.run_on_laptop(visit, str(tmp_path / "root.pem")) == "HTTPS works for birch.local"
-    for step in parse_documented_commands(second_host):
-        runner.run_step(step)
+    for site in ("birch.local", "cedar.local"):
+        page = runner.run_on_laptop(visit, str(tmp_path / "root.pem"), site)
+        assert page == f"HTTPS works for {site}"
     ready = ("cedar  standby  ready  0  1  now",)
     runner.run_step(DocumentedCommand("birch", "sudo certmesh standby list", ready))
 

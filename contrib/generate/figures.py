@@ -1,0 +1,132 @@
+"""Render the manual's tables of figures from `bench/results.json`."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+
+from bench import report
+from contrib.generate.markdown_tables import render_markdown_table
+
+ROLES = {
+    "member": "Member",
+    "primary": "Primary",
+    "paired": "Primary with a standby",
+    "standby": "Standby",
+}
+TIMES = {
+    "renewal": "One renewal, from new key to installation, without hooks",
+    "standby_lag": "Time until a change is durable on a standby",
+    "handover": "Planned handover, from the command to the first new certificate",
+    "failover": "Failover, from a crash to the first new certificate",
+    "start": "`certmesh up`",
+    "stop": "`certmesh down`",
+    "broker_restart": "Restart of the broker after `kill -9`",
+    "worker_restart": "Restart of a worker after `kill -9`",
+    "hung_worker_restart": "Replacement of a worker that hangs",
+    "check_added": "Time that the revocation check adds to a request through Caddy",
+    "timer_run_cpu": "CPU time of a timer member's run",
+}
+RATES = {
+    "renewals_per_s": "Renewals over mutual TLS",
+    "step_ca_renewals_per_s": "The same with step-ca",
+    "acme_per_s": "ACME certificates",
+    "step_ca_acme_per_s": "The same with step-ca, which validates a challenge for each",
+    "checks_per_s": "Revocation checks through one gateway",
+    "four_workers_ratio": "Renewals of slow members by four workers, relative to one worker",
+}
+DISK = {
+    "ledger_size": "Ledger",
+    "archive_per_year": "Archive, for each year",
+}
+COPIES = {
+    "copies_30d_written": "Daily writes on a keeper, with 30-day certificates",
+    "copies_30d_change_delay": "Delay of an operator's change",
+    "copies_30d_sign_in_delay": "Delay of an SSH or sign-in certificate",
+    "copies_1d_written": "Daily writes on a keeper, with one-day certificates",
+    "copies_1d_change_delay": "Delay of an operator's change",
+    "copies_1d_sign_in_delay": "Delay of an SSH or sign-in certificate",
+}
+FLEET = {
+    "fleet_memory": "Memory of the primary",
+    "fleet_cpu": "Its share of one core",
+    "fleet_handover_cpu": "The same while every member fetches a new trust bundle",
+    "fleet_failed_heartbeats": "Failed heartbeats",
+}
+RATIOS = {
+    "renewal_ratio": "Renewal rate",
+    "member_memory_ratio": "Memory of a member",
+    "primary_memory_ratio": "Memory of a primary",
+    "member_cpu_ratio": "CPU time of an idle member",
+    "primary_cpu_ratio": "CPU time of an idle primary",
+}
+HEADLINES = {
+    "primary_memory": "Memory of an idle primary",
+    "renewal": "Renewal, from new key to installed certificate",
+    "failover": "Failover after the primary fails",
+    "handover": "Planned handover",
+}
+TABLES = {
+    "time-figures": TIMES,
+    "rate-figures": RATES,
+    "disk-figures": DISK,
+    "copy-figures": COPIES,
+    "fleet-figures": FLEET,
+    "ratio-figures": RATIOS,
+}
+ROLE_FIGURES = ("memory", "cpu", "written")
+
+
+def get_generators() -> dict[str, Callable[[], str]]:
+    """Map each section marker to its generator."""
+    return {
+        "measured-on": _render_origin,
+        "role-figures": _render_roles,
+        "headline-figures": _render_headlines,
+        **{mark: partial(_render_table, labels) for mark, labels in TABLES.items()},
+    }
+
+
+def _load() -> dict[str, tuple[str, report.BenchmarkResult]]:
+    """Return each result by its name, with its benchmark."""
+    runs = report.read().items()
+    return {result.name: (benchmark, result) for benchmark, run in runs for result in run.results}
+
+
+def _render_origin() -> str:
+    origins = {f"release {run.release}, on {run.machine}" for run in report.read().values()}
+    return f"The figures are medians, measured with {' and '.join(sorted(origins))}."
+
+
+def _render_roles() -> str:
+    results = _load()
+    rows = (
+        (label, *(_format_value(results[f"{role}_{name}"][1]) for name in ROLE_FIGURES))
+        for role, label in ROLES.items()
+    )
+    return render_markdown_table(("Idle node", "Memory", "Share of one core", "Daily writes"), rows)
+
+
+def _render_headlines() -> str:
+    results = _load()
+    rows = ((label, _format_value(results[name][1])) for name, label in HEADLINES.items())
+    return render_markdown_table(("Measurement", "Result"), rows)
+
+
+def _render_table(labels: dict[str, str]) -> str:
+    return render_markdown_table(("Measurement", "Result", "Method"), _iter_rows(labels))
+
+
+def _iter_rows(labels: dict[str, str]) -> Iterator[tuple[str, str, str]]:
+    results = _load()
+    for name, label in labels.items():
+        benchmark, result = results[name]
+        miss = f" (missed: {result.target})" if result.misses_target else ""
+        method = f"[{benchmark}](../contributing/benchmarks.md#{benchmark})"
+        yield label, _format_value(result) + miss, method
+
+
+def _format_value(result: report.BenchmarkResult) -> str:
+    """Round to two digits, or to a whole number above 100. A ratio keeps two decimals."""
+    if result.name.endswith("_ratio"):
+        return f"{result.value:.2f}"
+    number = f"{result.value:,.0f}" if result.value >= 99.5 else f"{result.value:.2g}"
+    return f"{number} {result.unit}" if result.unit.isalpha() else number + result.unit
