@@ -97,10 +97,17 @@ def take_screenshot(page: Page, path: str, to: Path, *, full_page: bool = False)
 def _take_docs_screenshots(browser: Browser, site: Dashboard) -> None:
     IMAGES.mkdir(exist_ok=True)
     with logged_in_page(browser, site, WIDE, "light") as page:
+        take_screenshot(page, "/approvals", IMAGES / "dashboard-approvals-wide.png")
+        # The request and the first steps would push the services off the overview.
+        page.get_by_text("Deny…").click()
+        page.get_by_label("Reason").fill("not ours")
+        page.get_by_role("button", name="Deny", exact=True).click()
+        page.goto(page.evaluate("location.origin"))
+        page.get_by_role("button", name="Dismiss").click()
+        page.wait_for_load_state()
         for path, name in (
             ("/", "mesh"),
             ("/certificates", "certificates"),
-            ("/approvals", "approvals"),
             ("/members/pi", "host"),
         ):
             take_screenshot(page, path, IMAGES / f"dashboard-{name}-wide.png")

@@ -1,5 +1,6 @@
 """The offer of `init` and `join` to start a node that has a systemd unit."""
 
+import errno
 import os
 import sys
 from contextlib import suppress
@@ -8,8 +9,13 @@ import click
 
 from broker.cli.commands.up import up
 from broker.cli.context import CLIContext
+from broker.cli.node.reload_plan import check_endpoint_can_be_bound
+from broker.cli.node.supervisor import Supervisor
 from broker.cli.service import control
 from broker.cli.terminal import prompt
+from broker.common.errors import ConflictError, MeshError
+from broker.common.runtime.exit_codes import Exit
+from broker.wire.problems import ProblemCode
 
 QUESTION = "Start the node now?"
 UNEXPECTED_TIMEOUT_S = 30
@@ -28,10 +34,34 @@ def ask_if_watched(ctx: CLIContext) -> bool:
     return prompt.offer(QUESTION, UNEXPECTED_TIMEOUT_S)
 
 
-def start(ctx: CLIContext) -> None:
+def start(ctx: CLIContext) -> int:
+    """Start the node and return the exit status. A failure leaves the command's own work intact."""
     sys.stdout.flush()
     ctx.invalidate_settings()
-    click.get_current_context().invoke(up)
+    try:
+        if Supervisor(ctx.paths).list_programs() is None:
+            _require_free_ports(ctx.settings.listen.enroll, ctx.settings.listen.mesh)
+        click.get_current_context().invoke(up)
+    except MeshError as error:
+        ctx.screen.warn(
+            ProblemCode.PROCESS_DOWN,
+            f"this host is in the mesh, but its node has not started: {error.detail}; "
+            f"{error.hint or 'fix that'}, then run: {ctx.format_command('up')}",
+        )
+        return Exit.ATTENTION
+    return Exit.OK
+
+
+def _require_free_ports(*endpoints: str) -> None:
+    """A started node would keep trying until `up` times out."""
+    for endpoint in filter(None, endpoints):
+        try:
+            check_endpoint_can_be_bound(endpoint)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise ConflictError(
+                    f"another program listens on {endpoint}", hint="stop that program"
+                ) from None
 
 
 def _applies(ctx: CLIContext) -> bool:

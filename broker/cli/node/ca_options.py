@@ -10,7 +10,7 @@ import msgspec
 from broker.cli.context import CLIContext
 from broker.cli.terminal.prompt import ask_text
 from broker.common.errors import MeshExistsError
-from broker.wire.hostname import normalize_dns_name
+from broker.wire.hostname import is_dns_name, normalize_dns_name
 
 NO_DOMAIN = "none"
 
@@ -43,19 +43,31 @@ class CAOptions(msgspec.Struct, frozen=True):
 
 def prompt_for_domains(ctx: CLIContext, defaults: tuple[str, ...]) -> tuple[str, ...]:
     """Ask which domains to permit besides `defaults`. Return () if there is no terminal."""
-    if ctx.is_interactive and not ctx.yes:
-        ctx.screen.print_note(f"The CA may sign names under {', '.join(defaults)}.")
-    answer = ask_text(ctx, "Other domains, such as lan or home.example.com", NO_DOMAIN)
-    return tuple(word for word in answer.replace(",", " ").split() if word.lower() != NO_DOMAIN)
+    if not ctx.is_interactive or ctx.yes:
+        return ()
+    ctx.screen.print_note(f"The CA may sign names under {', '.join(defaults)}.")
+    return _ask_for_domains(ctx, "Other domains, such as lan or home.example.com", NO_DOMAIN)
 
 
 def prompt_for_host_domain(ctx: CLIContext, domains: tuple[str, ...]) -> str:
     """Ask for the domain under which every host gets a name, if the user has named any domain."""
     if not domains or not ctx.is_interactive or ctx.yes:
         return ""
-    question = "Domain that your network gives to hosts, as in nas.lan"
-    answer = ask_text(ctx, question, domains[0]).strip()
-    return "" if answer.lower() == NO_DOMAIN else answer
+    question = f"Domain that your network gives to hosts, as in nas.lan, or {NO_DOMAIN}"
+    while len(answer := _ask_for_domains(ctx, question, domains[0])) > 1:
+        ctx.screen.print_note("Enter only one domain.")
+    return answer[0] if answer else ""
+
+
+def _ask_for_domains(ctx: CLIContext, question: str, default: str) -> tuple[str, ...]:
+    """Ask until the answer is valid. `no` declines, although it is also Norway's domain."""
+    while True:
+        words = ask_text(ctx, question, default).replace(",", " ").split()
+        domains = tuple(word for word in words if word.lower() not in {NO_DOMAIN, "n", "no"})
+        names = (normalize_dns_name(domain).lstrip("*.") for domain in domains)
+        if all(is_dns_name(name) and name not in {"y", "yes"} for name in names):
+            return domains
+        ctx.screen.print_note(f"Enter a domain, or {NO_DOMAIN}.")
 
 
 def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:

@@ -155,8 +155,8 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     Without --profile, it then makes a mesh that hosts join by invite only, and offers to start the
     node if it has a systemd unit. The secrets are shown only once. A failed attempt is rolled back.
 
-    Exit status: 0 created or already exists, 3 created but the recovery kit could not be written,
-    9 exists but differs from the options.
+    Exit status: 0 created or already exists, 3 created but the recovery kit could not be written
+    or the node did not start, 9 exists but differs from the options.
     """
     reject_accidental_user_node(ctx, "init NAME")
     node = _apply_node_name_from_environment(ctx, pop_node_options(options))
@@ -231,9 +231,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     ).print(ctx)
     if kit is not None and status == Exit.OK:
         ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
-    if will_start:
-        start_offer.start(ctx)
-    return status
+    return max(status, start_offer.start(ctx)) if will_start else status
 
 
 def _choose_default_node_name(ctx: CLIContext, node: NodeOptions, *, may_ask: bool) -> str:

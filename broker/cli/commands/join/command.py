@@ -512,9 +512,8 @@ def _report_join_result(ctx: CLIContext, outcome: EnrollMessage) -> int:
             ctx.screen.print_note(str(outcome["warning"]))
         _print_note_if_certificate_has_no_ip(ctx, str(outcome.get("host")))
         if start_offer.ask_if_watched(ctx):
-            start_offer.start(ctx)
-        else:
-            ctx.screen.line(f"next  {ctx.format_command('up')}")
+            return start_offer.start(ctx)
+        ctx.screen.line(f"next  {ctx.format_command('up')}")
     elif kind == "waiting":
         ctx.screen.line("still waiting for approval; run the same command again to resume")
     else:

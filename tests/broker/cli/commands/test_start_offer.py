@@ -2,12 +2,17 @@
 
 import os
 import pty
+import socket
 import sys
 from types import SimpleNamespace
 
+import click
 import pytest
 
 from broker.cli.commands import start_offer
+from broker.cli.context import CLIContext
+from broker.common.runtime.exit_codes import Exit
+from tests.broker.cli.node.init_options import LOCAL
 from tests.support.polling import PATIENCE_S, eventually
 
 
@@ -86,3 +91,16 @@ def test_timer_member_keeps_its_timer(ask, ctx):
 def test_host_without_a_unit_is_not_asked(ask, monkeypatch):
     monkeypatch.setattr(start_offer.control, "find_installed_systemd_unit", lambda _: None)
     assert ask(b"\n") == (False, False)
+
+
+@pytest.mark.long
+def test_busy_port_is_named_and_the_mesh_is_kept(home, certmesh, monkeypatch):
+    monkeypatch.setattr(start_offer, "ask", lambda _: True)
+    monkeypatch.setattr(CLIContext, "is_interactive", True)
+    monkeypatch.setattr(click, "prompt", lambda *_, default, **__: default)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        port = other.getsockname()[1]
+        done = certmesh("init", "home", *LOCAL, "--enroll-port", str(port))
+    assert (done.status, "passphrase" in done.out) == (Exit.ATTENTION, True)
+    assert f"127.0.0.1:{port}" in done.err
+    assert (home / "ledger.db").exists()

@@ -70,6 +70,19 @@ def test_interactive_init_prompts_for_permitted_domains(home: Path) -> None:
     assert b"home.internal" not in shown
 
 
+@pytest.mark.parametrize(
+    ("typed", "added"),
+    [(b"n\n", set()), (b"yes\nwhat??\noffice.lan\nno\n", {"office.lan"})],
+)
+def test_answers_that_are_no_domains_permit_nothing(home: Path, typed: bytes, added: set) -> None:
+    status, shown = run_cli_on_pseudo_terminal(("--home", str(home), "init", "home", *LOCAL), typed)
+    assert status == Exit.OK, shown
+    names = {
+        one for one in list_permitted_subtrees(load_ca_certificates(home)[1]) if "/" not in one
+    }
+    assert names == {"home.arpa", "internal", "local", *added}
+
+
 def test_host_domain_is_permitted_and_given_to_the_first_node(
     home: Path, certmesh: Certmesh
 ) -> None:
