@@ -33,6 +33,15 @@ EXIT_TIMEOUT_MS = 10_000
 """How long to wait for a program to exit after SIGTERM. A running hook is interrupted."""
 
 MODULE = "workers.shared.supervisord"
+MALLOC_ENVIRONMENT = {
+    "MALLOC_ARENA_MAX": "1",
+    "MALLOC_MMAP_THRESHOLD_": "524288",
+    "MALLOC_TRIM_THRESHOLD_": "524288",
+}
+"""Has glibc return freed memory; see mallopt(3).
+
+By default each thread keeps its own, and the thresholds grow with the largest block ever freed.
+"""
 NOT_RUNNING_STATES = frozenset({"FATAL", "EXITED", "STOPPED", "UNKNOWN"})
 
 
@@ -272,4 +281,5 @@ def build_supervisord_environment() -> dict[str, str]:
     """
     interpreter_dir = str(Path(sys.executable).parent)
     path = os.environ.get("PATH", os.defpath)
-    return {**os.environ, "PATH": f"{interpreter_dir}{os.pathsep}{path}", "PYTHONSAFEPATH": "1"}
+    fixed = {"PATH": f"{interpreter_dir}{os.pathsep}{path}", "PYTHONSAFEPATH": "1"}
+    return {**MALLOC_ENVIRONMENT, **os.environ, **fixed}

@@ -14,6 +14,7 @@ import os
 import secrets
 import socket
 import ssl
+import tempfile
 import threading
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
@@ -361,12 +362,9 @@ def _build_server_context(pair: bytes, root: bytes) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     # After an SNI switch, OpenSSL verifies the client with the new context's trust store.
     context.load_verify_locations(cadata=root)
-    descriptor = os.memfd_create("pair")  # ssl reads files only
-    try:
-        os.write(descriptor, pair)
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
+    with tempfile.NamedTemporaryFile(buffering=0) as file:  # ssl reads files only
+        file.write(pair)
+        context.load_cert_chain(file.name)
     return context
 
 

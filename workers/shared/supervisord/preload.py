@@ -36,8 +36,12 @@ PROGRAMS = (
     "workers.validator",
     "workers.watchdog",
 )
-LAZY_MODULES = ("workers.renewal.job", "workers.shared.peers.session")
-"""Modules that several workers import lazily to save memory. Preloading shares one copy."""
+LAZY_MODULES = (
+    "workers.failover.mdns",
+    "workers.renewal.job",
+    "workers.shared.peers.session",
+)
+"""Modules that workers import lazily. An import after the fork would copy many shared pages."""
 
 EMPTY_TRUST_ENV = {"SSL_CERT_FILE": "/dev/null", "SSL_CERT_DIR": "/dev/null"}
 """Keeps aiohttp from loading the system trust store on import. It verifies no server for us."""
