@@ -18,6 +18,8 @@ LABEL_LENGTH_MAX = 63
 SANS_MAX = 64
 """Maximum number of names and addresses in one certificate."""
 HASH_SUFFIX_DIGITS = 8
+DEFAULT_NAMES = ("*.home.arpa", "*.local", "*.internal")
+"""What a new CA may sign."""
 
 LABEL = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 """Regular expression for one DNS label (RFC 1123, section 2.1)."""

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from broker.common.settings.sections import DEFAULT_NAMES
+from broker.wire.hostname import DEFAULT_NAMES
 
 
 def choose_example_domain(host_domain: str, permitted: Iterable[str], mesh_domain: str) -> str:

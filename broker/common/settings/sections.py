@@ -14,10 +14,10 @@ from broker.common.settings.hooks import DEFAULT_EVENTS, HookEvent
 from broker.common.settings.notify_targets import OPTION_KEYS, ORIGINAL_KINDS, NotifyTarget
 from broker.common.settings.probe_target import parse_tls_probe_target
 from broker.common.settings.users import UserAccountSettings
+from broker.wire.hostname import DEFAULT_NAMES
 from broker.wire.ids import NotificationEvent
 
 Fraction = Annotated[float, Meta(gt=0.0, lt=1.0)]
-DEFAULT_NAMES = ("*.home.arpa", "*.local", "*.internal")
 DEFAULT_NETWORKS = (
     "10.0.0.0/8",
     "172.16.0.0/12",

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.common.errors import NameNotAllowedError
-from broker.common.settings.sections import DEFAULT_NAMES, DEFAULT_NETWORKS
+from broker.common.settings.sections import DEFAULT_NETWORKS
 from broker.server.rules.policy.names import (
     build_host_san_list,
     filter_addresses_in_networks,
@@ -13,7 +13,7 @@ from broker.server.rules.policy.names import (
     make_tls_server_name,
     validate_host_name_syntax,
 )
-from broker.wire.hostname import is_dns_name
+from broker.wire.hostname import DEFAULT_NAMES, is_dns_name
 
 INVALID_HOSTS = [
     "",
