@@ -179,14 +179,9 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     name = options["name"] or ask_text(ctx, "Mesh name", DEFAULT_MESH_NAME)
     expects_questions = not (options["name"] and options["profile"])
     host = _choose_default_node_name(ctx, node, may_ask=expects_questions)
-    is_guided = ctx.is_interactive and not (ctx.yes or ctx.json or options["profile"])
+    is_guided = _is_guided(ctx, options)
     profile = _choose_profile(options, is_guided=is_guided)
-    source = options["passphrase_file"]
-    ca_passphrase = (
-        read_secret_from_file_or_stdin(source, "New passphrase", is_new=True)
-        if source
-        else generate_passphrase()
-    )
+    ca_passphrase, generated_passphrase = _choose_passphrase(options["passphrase_file"])
     home = prepare_node_home_directory(
         ctx.home,
         node.requested_settings(),
@@ -205,11 +200,7 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     except BaseException:
         home.undo_config_file_changes()
         raise
-    status = Exit.OK
-    if kit is not None and _try_write_recovery_kit(ctx, kit, created):
-        created = msgspec.structs.replace(created, recovery="")
-    elif kit is not None:
-        status = Exit.ATTENTION
+    has_kit_file = kit is not None and _try_write_recovery_kit(ctx, kit, created)
     warn_about_bridge_network(ctx)
     warn_if_named_localhost(
         ctx,
@@ -221,17 +212,39 @@ def init(ctx: CLIContext, /, **options: Any) -> int:
     if options["qr"]:
         report.print_totp_qr(ctx, created)
     report.NewMesh(
-        created,
+        msgspec.structs.replace(created, recovery="") if has_kit_file else created,
         profile,
-        generated_passphrase="" if source else ca_passphrase,
+        generated_passphrase=generated_passphrase,
         sign=sign,
         is_root_constrained=ca_options.constrain_root,
-        shows_profile=not is_guided or profile.enrollment_open or options["qr"],
+        shows_profile=_shows_profile(options, profile, is_guided=is_guided),
         will_start=will_start,
     ).print(ctx)
-    if kit is not None and status == Exit.OK:
-        ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
+    status = _report_kit_file(ctx, kit, is_written=has_kit_file)
     return max(status, start_offer.start(ctx)) if will_start else status
+
+
+def _is_guided(ctx: CLIContext, options: dict[str, Any]) -> bool:
+    """Return whether a person runs this, and has left the choice of a profile to us."""
+    return ctx.is_interactive and not (ctx.yes or ctx.json or options["profile"])
+
+
+def _shows_profile(options: dict[str, Any], profile: ProfileDefaults, *, is_guided: bool) -> bool:
+    return not is_guided or profile.enrollment_open or options["qr"]
+
+
+def _choose_passphrase(source: str | None) -> tuple[str, str]:
+    """Return the passphrase, and what to print of it, which is nothing if the user supplied it."""
+    if source:
+        return read_secret_from_file_or_stdin(source, "New passphrase", is_new=True), ""
+    generated = generate_passphrase()
+    return generated, generated
+
+
+def _report_kit_file(ctx: CLIContext, kit: Path | None, *, is_written: bool) -> int:
+    if is_written:
+        ctx.screen.print_note(f"wrote the recovery kit to {kit}; print it, then delete the file")
+    return Exit.OK if is_written or kit is None else Exit.ATTENTION
 
 
 def _choose_default_node_name(ctx: CLIContext, node: NodeOptions, *, may_ask: bool) -> str:
