@@ -24,6 +24,8 @@ ROOT_KEY_LEVEL = 5
 """The release that added the shared root key, shared names and hosts' duties."""
 OWNERS_LEVEL = 6
 """The release that added owners, replaced kits and members' copies of the backup."""
+REPORTERS_LEVEL = 7
+"""The release that added reporters and the renewal of a service from the dashboard."""
 CURRENT_LEVEL = 7
 """The level that this code reports. Closing it does not raise it; the next new record does."""
 
@@ -57,6 +59,7 @@ _RELEASED_TAGS = {
     """,
     ROOT_KEY_LEVEL: "ca.root_key_declined ca.root_key_shared member.duties_changed",
     OWNERS_LEVEL: "access.ended access.owner_set backup.copies_set ca.kit_replaced",
+    REPORTERS_LEVEL: "notify.reporters_set notify.targets_lent service.renewal_requested",
 }
 _TAG_LEVELS = {tag: level for level, tags in _RELEASED_TAGS.items() for tag in tags.split()}
 OPEN_LEVEL = max(_RELEASED_TAGS) + 1
