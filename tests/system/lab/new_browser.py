@@ -46,7 +46,7 @@ def main(home: Path, trust_page: str, sites: list[str]) -> dict[str, object]:
         page = browser.new_page()
         page.goto(trust_page)
         with page.expect_download() as download:
-            page.click("details[open] .button")
+            page.get_by_role("link", name="Download the root certificate").click()
         download.value.save_as(root)
         width = page.evaluate("document.documentElement.scrollWidth")
         urls = [str(page.get_attribute("#test", "href")), *sites]

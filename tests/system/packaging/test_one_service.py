@@ -292,7 +292,7 @@ def check_browser(site: Site, password: str) -> None:
     trust_page, dashboard = json.loads(site.run_on_laptop(script, *files, password, *urls))
     for page in (trust_page, dashboard):
         assert (page["status"], page["from"]) == (200, ADDRESSES["birch"]), page
-    assert "SHA-256" in trust_page["text"]
+    assert "Download the root certificate" in trust_page["text"]
     assert "alice" in dashboard["text"]
     assert "birch" in dashboard["text"]
 
