@@ -49,6 +49,7 @@ from broker.wire.renewal import (
     RenewWithLease,
     ReportOwnCertificate,
 )
+from broker.wire.service_page import ServiceRenewalsView, TakeServiceRenewals
 from broker.wire.work import (
     CompleteWork,
     ExtendLease,
@@ -428,6 +429,7 @@ def test_service_certificate_error_distinguishes_outdated_primary_from_missing_g
         view = make_enrolled_node_view("nas")
         mesh = msgspec.structs.replace(view.mesh, primary=atlas.endpoint())
         broker.answers[GetNode] = lambda _: msgspec.structs.replace(view, mesh=mesh)
+        broker.answers[TakeServiceRenewals] = lambda _: ServiceRenewalsView(())
         run_one_renewal_iteration(paths)
     assert advice in read_status(directory, "wiki").report.detail
 

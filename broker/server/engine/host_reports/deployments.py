@@ -80,6 +80,8 @@ def shorten_to_fit(reports: tuple[DeploymentReport, ...]) -> tuple[DeploymentRep
 
 def _shorten_source(source: SourceReport, limit: int) -> SourceReport:
     names = tuple(truncate(name, limit) for name in source.names[: limit // 64])
+    if limit == TEXT_LENGTH_LIMITS[-1]:  # only the fact that there is a source still fits
+        return SourceReport(truncate(source.certificate, limit // 2))
     return SourceReport(
         truncate(source.certificate, limit), issuer=truncate(source.issuer, limit), names=names
     )
