@@ -174,12 +174,10 @@ def limit(problems: Sequence[HealthProblem]) -> tuple[HealthProblem, ...]:
 
 
 def _get_interval_ms(health: HealthState) -> int:
-    """Assess once per probe round if there is a problem, or another key holder to tell."""
-    node, failover = health.node, health.settings.failover
-    if not health.found and node.role == "member":
-        return failover.grace.ms
-    is_calm_and_alone = not health.found and not node.list_other_ca_key_holders()
-    return failover.tick.ms * (2 if is_calm_and_alone else 1)
+    """A key holder assesses once per probe round. So does a member that has a problem."""
+    failover = health.settings.failover
+    is_calm = health.node.role == "member" and not health.found
+    return failover.grace.ms if is_calm else failover.tick.ms
 
 
 def _record(health: HealthState, found: Iterable[Problem], at: Moment) -> tuple[HealthProblem, ...]:

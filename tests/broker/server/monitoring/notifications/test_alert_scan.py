@@ -59,7 +59,6 @@ def run_alert_scan(mesh: InProcessMesh) -> None:
     batch = dispatcher.start_request_batch()
     mesh.clock.advance(1_000)
     at = Tick(boottime_ms(), wall_clock_s())
-    subsystems.status.next_assessment_ms = at.now_ms
     scan_for_alerts(subsystems.notifications, batch, at.now)
     event_alerts.update(subsystems.notifications, batch, assess_if_due(subsystems.status, at), at)
     outbox.queue_new_alerts(subsystems.notifications, batch, at.now_ms, at.now)
