@@ -77,8 +77,13 @@ class PermanentDashboard:
 @contextmanager
 def run_permanent_dashboard(home: Path) -> Iterator[PermanentDashboard]:
     """Create a mesh in `home`, and serve its admin socket and its HTTPS dashboard."""
-    port = reserve_ports(1)
-    listen = {"dashboard_https": f"127.0.0.1:{port}", "metrics": ""}
+    port = reserve_ports(2)
+    listen = {
+        "dashboard_https": f"127.0.0.1:{port}",
+        "enroll": "127.0.0.1:7642",
+        "link_port": port + 1,
+        "metrics": "",
+    }
     broker = InProcessBroker.create_with_new_mesh(home, listen=listen)
     root_pem = der_to_pem(_install_own_certificate(broker).root)
     with running_console(broker) as console:

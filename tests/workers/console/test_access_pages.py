@@ -240,3 +240,20 @@ def test_suggested_device_name_is_valid_and_free(site):
         site, site.grant("alice", "admin"), "/phone?" + urlencode({"person": "Zoë O Müller"})
     )
     assert 'placeholder="zoe-o-muller-phone-2"' in page
+
+
+def test_device_name_without_latin_letters_is_refused(site):
+    page = fetch(site, site.grant("alice", "admin"), "/phone", 400, label="手机", person="anna")
+    assert ("Latin letters" in page, 'value="手机"' in page) == (True, True)
+
+
+def test_page_of_a_closed_link_has_no_password(site):
+    admin = site.grant("alice", "admin")
+    with closing(site.connect(admin)) as connection:
+        connection.request("POST", "/phone", "label=pixel", {"Origin": site.origin})
+        path = connection.getresponse().headers["Location"]
+    assert 'id="password"' in fetch(site, admin, path)
+    fetch(site, admin, path, close="")
+    closed = fetch(site, admin, path)
+    # The page replaces only the live parts that it finds in the new version.
+    assert ('id="open-link" data-live' in closed, 'id="password"' in closed) == (True, False)

@@ -16,6 +16,7 @@ from broker.common.host import service_files
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.server.rules.pki.authority import der_to_pem
+from broker.wire.deployments import ServiceRenewal
 from broker.wire.enrollment import IssuedCertificateChain
 from broker.wire.guests import RenewServiceBody
 from tests.support.mesh.in_process_mesh import FakeClock, install_fake_clock
@@ -215,6 +216,22 @@ def test_failed_crl_reload_is_reported_and_retried(
     (home / "broken").unlink()
     clock.advance(60_000)
     assert (harness.renew_due_and_get_error(), read_events(home)[-1]) == ("", "crl_changed")
+
+
+@pytest.mark.usefixtures("clock")
+def test_renewal_from_the_dashboard_does_not_report_an_earlier_crl_failure(
+    harness: ServiceCertHarness, home: Path, tls: Path
+) -> None:
+    harness.add(place=str(tls), command=log_events(home, f"test ! -e {home}/broken"))
+    (home / "broken").touch()
+    harness.replace_crl("new")
+    assert "lacks the current CRL" in harness.renew_due_and_get_error()
+    (home / "broken").unlink()
+    asked = (ServiceRenewal(harness.report.label, "0a"),)
+    harness.services.maintain(
+        harness.sign_service_csr, lambda: harness.renew_at, take_renewals=lambda: asked
+    )
+    assert (harness.report.detail, read_events(home)[1]) == ("", "renewed")
 
 
 def test_new_crl_is_copied_to_the_service_even_if_certificate_renewal_is_rejected(

@@ -84,7 +84,9 @@ def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
     if row.way == "csr":
         return Action(f"certmesh device sign {row.holder} CSR{_advise_format(node, row)}")
     if row.way == "made":
-        return Action(f"certmesh device make {row.holder}{_advise_format(node, row)}")
+        option = _advise_format(node, row)
+        advice = "for a phone, use --link in place of --format" if option.endswith("p12") else ""
+        return Action(f"certmesh device make {row.holder}{option}", advice=advice)
     return Action(f"certmesh device show {row.holder}")
 
 

@@ -95,7 +95,8 @@ def test_unused_renewal_leaves_the_expiry_warning(desk):
     assert get(link.url).ok
     assert get(link.url + "phone.p12", "HEAD").ok
     desk.close(link)
-    assert len(find_overdue_guests(desk.broker.subsystems.node, later)) == 1
+    (overdue,) = find_overdue_guests(desk.broker.subsystems.node, later)
+    assert "--link" in overdue.command
     get(desk.open(lifetime_s=700 * DAY_S).url + "phone.p12")
     assert desk.list_states() == ["active", "superseded"]
     assert find_overdue_guests(desk.broker.subsystems.node, later) == ()
