@@ -41,6 +41,10 @@ FAILURES = (OSError, RuntimeError, TypeError, subprocess.SubprocessError)
 BENCHMARK_TIMEOUT_S = 1200
 """Timeout for one benchmark. The remaining benchmarks still run."""
 ISOLATED_VARIABLE = "BENCH_IS_ISOLATED"
+NETWORK_SETUP = (
+    "ip link set lo up && ip address add 10.99.0.1/16 dev lo && ip route add default dev lo"
+)
+"""A node without an address or a route keeps looking for one, which would add to its idle cost."""
 
 
 def main(args: list[str]) -> int:
@@ -80,7 +84,7 @@ def _reexec_isolated() -> None:
     environment = {**os.environ, ISOLATED_VARIABLE: "1", "OPENSSL_CONF": os.devnull}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # an installed node does not compile its code
     unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
-    script = ["sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+    script = ["sh", "-c", f'{NETWORK_SETUP} && exec "$@"', "sh"]
     command = [*unshare, *script, sys.executable, "-m", "bench", *sys.argv[1:]]
     os.execvpe("unshare", command, environment)  # noqa: S606 (re-executes this program)
 

@@ -22,8 +22,8 @@ def compare() -> list[BenchmarkResult]:
     """Run a primary and a member of each release at the same time, on the same Python."""
     with (
         baseline.install() as python,
-        running_primary_and_member(UNTHROTTLED, python=python, network="127.0.1") as old,
-        running_primary_and_member(UNTHROTTLED) as new,
+        running_primary_and_member(UNTHROTTLED, python=python, network="10.99.1") as old,
+        running_primary_and_member(UNTHROTTLED, network="10.99.0") as new,
     ):
         for _, member in (old, new):
             wait_for_first_copy(member)
