@@ -26,7 +26,8 @@ IDLE_MS_MAX = 10_000
 RECOVERY_STEP_MS = 250
 RESOLVES_PER_STEP = 4
 REFRESH_MS = 60_000
-ADDRESS_CHECK_INTERVAL_MS = 9_000
+ADDRESS_CHECK_INTERVAL_MS = 14_000
+"""Every third round, which is as often as the broker looks for a new address to announce."""
 BACKOFF_MS_MIN = 1_000
 BACKOFF_MS_MAX = 60_000
 CLOSE_TIMEOUT_S = 0.8

@@ -161,8 +161,10 @@ def _iter_unstable_ipv6_addresses() -> Iterator[str]:
 def _is_internal_bridge(interface: str) -> bool:
     """Return whether the interface is a bridge without a physical port, as used for containers."""
     sysfs_dir = Path("/sys/class/net", interface)
-    ports = [Path("/sys/class/net", port.name) for port in sysfs_dir.glob("brif/*")]
-    return (sysfs_dir / "bridge").exists() and not any(map(_is_physical_port, ports))
+    if not (sysfs_dir / "bridge").exists():
+        return False
+    ports = (Path("/sys/class/net", port.name) for port in sysfs_dir.glob("brif/*"))
+    return not any(map(_is_physical_port, ports))
 
 
 def _is_physical_port(port: Path) -> bool:

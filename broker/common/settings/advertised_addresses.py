@@ -5,6 +5,7 @@ listens on loopback or the machine has no network. Link-local addresses are neve
 because they need a zone ID, which differs on each machine.
 """
 
+import functools
 import ipaddress
 from collections.abc import Iterable, Sequence
 
@@ -78,6 +79,7 @@ def is_host_or_address(text: str) -> bool:
     return is_ip_address(text) or is_dns_name(normalize_dns_name(text.replace("_", "x")))
 
 
+@functools.lru_cache(maxsize=256)
 def is_routable(text: str) -> bool:
     """Return whether another machine could connect to this address.
 

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from typing_extensions import override
 
-from broker.client import AsyncLink, AsyncSubscription
+from broker.client import AsyncLink, AsyncSubscription, protocol
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError, SettingsError
 from broker.common.runtime.exit_codes import Exit
@@ -27,12 +27,11 @@ from broker.wire.base import Event
 from broker.wire.ids import Service
 from workers.shared.httpserver.listener import list_open_ports
 from workers.shared.httpserver.routes import BrokerRequester
-from workers.shared.loop import RELEASE_MISMATCH, get_process_instance_name
+from workers.shared.loop import ALIGNMENT_MS, RELEASE_MISMATCH, get_process_instance_name
 
 BACKOFF_S_MIN = 0.2
 BACKOFF_S_MAX = 3.0
 OUTDATED_CHECK_S = 1.0
-REGISTERED_CHECK_S = 5.0
 TLS_READ_BYTES = 8_192
 """The read buffer size per TLS connection, which holds a whole heartbeat.
 
@@ -201,9 +200,15 @@ async def _wait_for_event_or_version_mismatch(
     """
     left_s = seconds
     while left_s > 0 and not client.is_outdated() and not any(event.is_set() for event in events):
-        check_s = REGISTERED_CHECK_S if client.registered else OUTDATED_CHECK_S
+        check_s = _get_aligned_check_delay_s() if client.registered else OUTDATED_CHECK_S
         await wait_for_any_event(min(left_s, check_s), *events)
         left_s -= check_s
+
+
+def _get_aligned_check_delay_s() -> float:
+    """Wake up together with the worker heartbeat."""
+    now_ms = boottime_ms()
+    return (protocol.align_deadline_ms(now_ms + ALIGNMENT_MS, ALIGNMENT_MS) - now_ms) / 1000
 
 
 async def _set_wake_flag_on_broker_events(

@@ -50,7 +50,7 @@ def get_for_local_ca_and_crl(authority: AuthorityState) -> ExpiryDates:
     membership = authority.node.membership
     if membership is None:
         return ExpiryDates()
-    root = pem_to_der(membership.root_pem)
+    root = _decode_root(membership.root_pem)
     with suppress(StorageError):
         authority.expiry_dates = read_ca_and_crl_expiry_dates(
             authority.ledger, get_issuing_certificate_der(authority), root
@@ -70,6 +70,11 @@ def read_ca_and_crl_expiry_dates(ledger: Ledger, issuing: bytes, root: bytes) ->
         if stored is not None and stored.root_crl
         else None,
     )
+
+
+@functools.lru_cache(maxsize=2)
+def _decode_root(pem: str) -> bytes:
+    return pem_to_der(pem)
 
 
 @functools.lru_cache(maxsize=8)

@@ -1,5 +1,7 @@
 """Combine roster rows and presence into the member summaries shown to operators."""
 
+from functools import cached_property
+
 from msgspec.structs import replace
 
 from broker.common.units import BACKDATE_S, UnixSeconds
@@ -20,7 +22,7 @@ from broker.server.holders.renewal_scheduling import deployment_reports, due_ren
 from broker.server.holders.roster.state import RosterState
 from broker.server.ledger.rows import CertificateRow, MemberRow
 from broker.server.rules.policy.renewal_schedule import compute_renewal_due_time
-from broker.wire.expiry_dates import EarliestHostExpiry, find_earliest_expiry
+from broker.wire.expiry_dates import EarliestHostExpiry, ExpiryDates, find_earliest_expiry
 from broker.wire.ids import Role
 from broker.wire.node import MemberListEntry
 
@@ -31,10 +33,19 @@ class MemberSummaryBuilder:
     def __init__(self, roster: RosterState, now: UnixSeconds) -> None:
         self._roster = roster
         self._now = now
-        self._silent_s = compute_possibly_online_timeout_s(roster.node)
-        self._expiry_dates = expiry_dates.get_for_local_ca_and_crl(roster.authority)
-        mesh = roster.node.get_mesh_row()
-        self._fraction = mesh.policy.renew_at if mesh is not None else None
+
+    @cached_property
+    def _silent_s(self) -> int:
+        return compute_possibly_online_timeout_s(self._roster.node)
+
+    @cached_property
+    def _expiry_dates(self) -> ExpiryDates:
+        return expiry_dates.get_for_local_ca_and_crl(self._roster.authority)
+
+    @cached_property
+    def _fraction(self) -> float | None:
+        mesh = self._roster.node.get_mesh_row()
+        return mesh.policy.renew_at if mesh is not None else None
 
     def build_member_list_entry(
         self, row: MemberRow, certificate: CertificateRow | None
