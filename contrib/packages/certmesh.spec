@@ -59,6 +59,9 @@ if [ -d /run/systemd/system ]; then
         /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.upgrade || :
     fi
     systemctl try-restart certmesh.service
+    if systemctl --quiet is-active certmesh.service; then
+        /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.upgrade --wait || :
+    fi
     for unit in certmesh-deploy.socket certmesh.timer; do
         ! systemctl --quiet is-enabled $unit 2>/dev/null || systemctl start $unit
     done

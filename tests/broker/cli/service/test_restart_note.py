@@ -1,6 +1,9 @@
 """A broker finds the restart note when it is being restarted, and at no other stop."""
 
 import runpy
+import socket
+import sys
+import threading
 
 import pytest
 
@@ -26,6 +29,21 @@ def test_package_upgrade_leaves_a_note_that_counts_once(
     monkeypatch.setattr("broker.cli.context.SYSTEM_HOME", ctx.home)
     runpy.run_module("broker.cli.service.upgrade", run_name="__main__")
     assert restart_note.take(ctx.paths)
+    assert not restart_note.take(ctx.paths)
+
+
+def test_package_upgrade_waits_until_the_node_is_back(
+    ctx: CLIContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.cli.context.SYSTEM_HOME", ctx.home)
+    monkeypatch.setattr(sys, "argv", ["upgrade", "--wait"])
+    ctx.paths.api_socket.parent.mkdir(parents=True, exist_ok=True)
+    with socket.socket(socket.AF_UNIX) as console:
+        console.bind(str(ctx.paths.api_socket))
+        threading.Timer(0.3, console.listen).start()
+        runpy.run_module("broker.cli.service.upgrade", run_name="__main__")
+        console.setblocking(False)
+        console.accept()[0].close()
     assert not restart_note.take(ctx.paths)
 
 
