@@ -9,7 +9,7 @@ from broker.common.clock import boottime_ms
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.workers.service_cert_harness import ServiceCertHarness
 from workers.renewal import probe
-from workers.renewal.deployment.probe_policy import BOOT_MS, CHECK_INTERVAL_MS
+from workers.renewal.deployment.probe_policy import BOOT_MS, CHECK_INTERVAL_MS, SETUP_INTERVAL_MS
 from workers.renewal.hook import BlockingHookWaiter
 from workers.renewal.outcomes import ServedCertificate
 from workers.renewal.services import manager
@@ -47,10 +47,16 @@ def clock():
 
 
 @pytest.fixture
-def host(clock, paths, settings, monkeypatch):
+def new_host(clock, paths, settings, monkeypatch):
     host = Host(paths, settings)
     monkeypatch.setattr(probe, "fetch_served_certificate", host.fetch)
     monkeypatch.setattr(BlockingHookWaiter, "wait", lambda _self, ms: clock.advance(ms))
+    return host
+
+
+@pytest.fixture
+def host(clock, new_host):
+    host = new_host
     for target, label in PORTS.items():
         host.configure(label, probes=(target,))
     host.iterate()
@@ -100,3 +106,14 @@ def test_ports_that_time_out_are_probed_together(clock, host, monkeypatch):
         elapsed.clear()
         clock.advance(host.iterate() or 0)
     assert boottime_ms() - stopped_ms < 60_000
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pause_s", [101, 121])
+def test_site_that_is_set_up_late_is_seen_within_seconds(clock, new_host, pause_s):
+    host = new_host
+    host.back_ms = boottime_ms() + pause_s * 1000
+    host.configure("s0", probes=(next(iter(PORTS)),))
+    while boottime_ms() < host.back_ms + 2 * SETUP_INTERVAL_MS:
+        clock.advance(host.iterate() or SETUP_INTERVAL_MS)
+    assert host.verdicts == {"served"}

@@ -7,6 +7,8 @@ CHECK_INTERVAL_MS = 40_000
 DEVICE_CHECK_INTERVAL_MS, DEVICE_RETRY_MS = 600_000, 60_000
 UNIT_INTERVAL_MS = 5_000
 """How often a unit or container is inspected until a deployment's deadline."""
+SETUP_MS, SETUP_INTERVAL_MS = 600_000, 5_000
+"""A server that lacks its first certificate is checked this often, while its owner sets it up."""
 BOOT_MS = 60_000
 """For this long after a boot, services may not have started yet."""
 
@@ -34,7 +36,9 @@ def get_check_interval_ms(
         usual_ms = DEVICE_RETRY_MS if health.has_fault else DEVICE_CHECK_INTERVAL_MS
     elif health.has_fault:
         # Someone is probably fixing a new fault, and waits for the result.
-        usual_ms = min(abs(now - health.at) * 1000 // 2, CHECK_INTERVAL_MS)
+        age_ms = abs(now - health.at) * 1000
+        is_being_set_up = not progress.previous and waited_ms < SETUP_MS
+        usual_ms = min(age_ms // 2, SETUP_INTERVAL_MS if is_being_set_up else CHECK_INTERVAL_MS)
     else:
         usual_ms = CHECK_INTERVAL_MS
     # The budget enforces a longer interval, and ends it early if the port's listener disappears.
