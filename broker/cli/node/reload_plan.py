@@ -55,6 +55,7 @@ SECTIONS = {
 """The settings sections that each worker reads, besides the common and the shared ones."""
 
 _HTTP_SERVERS = (Service.ACME.value, Service.GATEWAY.value, Service.CONSOLE.value)
+_END_VISITS = "if a link from `open` still holds the port, first run: certmesh restart console"
 _RESTART_LAST = (*_HTTP_SERVERS, Service.WATCHDOG.value, BROKER)
 _ENDPOINT = re.compile(r"\S+:([0-9]{1,5})")
 POLL_INTERVAL_MS = 100
@@ -139,10 +140,10 @@ def check_listen_addresses_bindable(settings: Settings, previous: Settings | Non
             if may_be_own and accepts_tcp_connections(endpoint):
                 continue
             reason = getattr(error, "strerror", None) or error
-            raise SettingsError(
-                f"cannot listen on {endpoint}: {reason}",
-                hint="choose a free ADDRESS:PORT for [listen]; nothing was changed",
-            ) from None
+            hint = "choose a free ADDRESS:PORT for [listen]; nothing was changed"
+            if endpoint == settings.listen.dashboard_https and not is_lost:
+                hint = f"{_END_VISITS}; otherwise {hint}"
+            raise SettingsError(f"cannot listen on {endpoint}: {reason}", hint=hint) from None
 
 
 def check_listen_addresses_well_formed(settings: Settings) -> None:

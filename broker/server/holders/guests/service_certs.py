@@ -141,6 +141,11 @@ def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
         names = " ".join(f"--name {shlex.quote(name)}" for name in last.names)
         options = names if len(names) <= HINT_NAMES_LENGTH_MAX else options
         options += "" if last.use == "server" else f" --use {last.use}"
+    elif host == guests.node.host:
+        return (
+            "repeat `cert add` with --name NAME; "
+            f"if the service is not needed: certmesh cert remove {label}"
+        )
     return (
         f"on the CA: certmesh cert grant {label} --to {host} {options}; "
         f"if it is not needed, on {host}: certmesh cert remove {label}"

@@ -163,6 +163,15 @@ def test_check_listen_addresses_rejects_address_that_cannot_be_bound() -> None:
         )
 
 
+def test_busy_dashboard_port_may_be_held_by_a_visit() -> None:
+    before = Settings(listen=ListenSettings(enroll="", mesh=""))
+    with socket.create_server(("127.0.0.1", 0)) as visit:
+        listen = replace(before.listen, dashboard_https=f"127.0.0.1:{visit.getsockname()[1]}")
+        with pytest.raises(SettingsError) as refusal:
+            check_listen_addresses_bindable(Settings(listen=listen), before)
+    assert "certmesh restart console" in refusal.value.hint
+
+
 def test_lost_listen_addresses_can_be_replaced_one_at_a_time() -> None:
     def listen(enroll):
         return Settings(listen=ListenSettings(enroll=enroll, mesh="203.0.113.1:7643"))

@@ -54,6 +54,12 @@ def request_service_certificate(
     return x509.load_der_x509_certificate(answer.issued.leaf)
 
 
+def test_primary_is_told_to_name_its_own_service(three_node_mesh: InProcessMesh) -> None:
+    with pytest.raises(NotFoundError) as refused:
+        request_service_certificate(three_node_mesh, "atlas")
+    assert refused.value.hint.startswith("repeat `cert add` with --name")
+
+
 def test_service_certificate_is_issued_only_to_the_granted_member(
     three_node_mesh: InProcessMesh,
 ) -> None:
