@@ -219,7 +219,7 @@ def test_failed_crl_reload_is_reported_and_retried(
 
 
 @pytest.mark.usefixtures("clock")
-def test_renewal_from_the_dashboard_does_not_report_an_earlier_crl_failure(
+def test_renewal_from_the_dashboard_retries_a_failed_crl_reload(
     harness: ServiceCertHarness, home: Path, tls: Path
 ) -> None:
     harness.add(place=str(tls), command=log_events(home, f"test ! -e {home}/broken"))
@@ -227,11 +227,12 @@ def test_renewal_from_the_dashboard_does_not_report_an_earlier_crl_failure(
     harness.replace_crl("new")
     assert "lacks the current CRL" in harness.renew_due_and_get_error()
     (home / "broken").unlink()
+    harness.refuses = True  # a new certificate would bring the CRL too
     asked = (ServiceRenewal(harness.report.label, "0a"),)
     harness.services.maintain(
         harness.sign_service_csr, lambda: harness.renew_at, take_renewals=lambda: asked
     )
-    assert (harness.report.detail, read_events(home)[1]) == ("", "renewed")
+    assert read_events(home) == ["issued", "crl_changed"]
 
 
 def test_new_crl_is_copied_to_the_service_even_if_certificate_renewal_is_rejected(
