@@ -37,7 +37,8 @@ def get_check_interval_ms(
     elif health.has_fault:
         # Someone is probably fixing a new fault, and waits for the result.
         age_ms = abs(now - health.at) * 1000
-        is_being_set_up = not progress.previous and waited_ms < SETUP_MS
+        is_first = not progress.previous and waited_ms < SETUP_MS
+        is_being_set_up = is_first and health.state != "failed"
         usual_ms = min(age_ms // 2, SETUP_INTERVAL_MS if is_being_set_up else CHECK_INTERVAL_MS)
     else:
         usual_ms = CHECK_INTERVAL_MS
