@@ -3,6 +3,7 @@
 The tests share one host and run in order.
 """
 
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -91,7 +92,13 @@ def test_guide_protects_an_application_behind_caddy_and_locks_out_a_lost_phone(s
     site.shell("systemctl start photos caddy")
     visit = "curl -s -o /dev/null -w '%{http_code}' --resolve photos.home.arpa:443:127.0.0.1"
     visit += f" --cacert {ROOT_PEM} --cert /srv/phone.pem https://photos.home.arpa/ || true"
-    for step in parse_documented_commands((DOCS / "guides/client-certificates.md").read_text()):
+    guide, make = (DOCS / "guides/client-certificates.md").read_text(), "device make phone-anna"
+    link = site.ask(*PRIMARY, *re.search(f"{make}.*", guide)[0].split())
+    site.shell(
+        f"curl -fsS {link['url']}phone-anna.p12 |"
+        f" openssl pkcs12 -passin pass:{link['password']} -nodes >/srv/phone.pem"
+    )
+    for step in parse_documented_commands(guide):
         line = step.line
         if step.machine == "atlas":
             line = line.replace("sudo certmesh", " ".join(PRIMARY))
@@ -103,11 +110,6 @@ def test_guide_protects_an_application_behind_caddy_and_locks_out_a_lost_phone(s
         output = done.stdout
         assert done.returncode == 0 or "doctor" in line, (line, done.stdout, done.stderr)
         assert step.find_missing_output_lines(output) == [], f"{line}\n{output}{done.stderr}"
-        if "password: " in output:
-            password = output.partition("password: ")[2].split()[0]
-            site.shell(
-                f"openssl pkcs12 -in /srv/*.p12 -passin pass:{password} -nodes >/srv/phone.pem"
-            )
     assert site.shell(visit) == "403"
     site.shell("systemctl disable --now caddy photos\ncertmesh trust check --disable")
     site.shell("rm -r /etc/caddy")
