@@ -84,14 +84,11 @@ def _require_same_key_if_already_renewed(
         )
 
 
-@handler(by=Service.GATEWAY)
+@handler(by=Service.GATEWAY, remembered=True)
 def renew_calling_peer_certificate(
     renewal: RenewalState, batch: Batch, caller: Caller, request: wire.RenewCallerCertificate
 ) -> wire.RenewalAnswer:
-    """Renew a member at its own request over mutual TLS.
-
-    The reply is not stored, because a retry has the same key and so gets the same certificate.
-    """
+    """Renew a member at its own request over mutual TLS."""
     renewal.authority.get_unlocked_issuer_or_raise()
     member = authorize_member(renewal.node, batch, caller, request.peer)
     return wire.RenewalAnswer(renew_on_member_request(renewal, batch, caller, member, request.csr))
