@@ -34,7 +34,7 @@ def test_settings_change_restarts_only_affected_programs_and_is_undone_on_failur
     node: RealNode,
 ) -> None:
     port = str(PORT + 5)
-    assert list_restarted(node, "trust", "page", "--port", port) == {"gateway", "console"}
+    assert list_restarted(node, "trust", "page", "--port", port) == {"gateway"}
     assert list_restarted(node, "restart", "heartbeat") == {"heartbeat"}
 
     file = node.home / "certmesh.toml"

@@ -141,13 +141,9 @@ def _format_grant_hint(guests: GuestState, label: str, host: str) -> str:
         names = " ".join(f"--name {shlex.quote(name)}" for name in last.names)
         options = names if len(names) <= HINT_NAMES_LENGTH_MAX else options
         options += "" if last.use == "server" else f" --use {last.use}"
-    elif host == guests.node.host:
-        return (
-            "repeat `cert add` with --name NAME; "
-            f"if the service is not needed: certmesh cert remove {label}"
-        )
+    lead = "give it a name" if host == guests.node.host else "on the CA"
     return (
-        f"on the CA: certmesh cert grant {label} --to {host} {options}; "
+        f"{lead}: certmesh cert grant {label} --to {host} {options}; "
         f"if it is not needed, on {host}: certmesh cert remove {label}"
     )
 

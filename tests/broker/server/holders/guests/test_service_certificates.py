@@ -57,7 +57,7 @@ def request_service_certificate(
 def test_primary_is_told_to_name_its_own_service(three_node_mesh: InProcessMesh) -> None:
     with pytest.raises(NotFoundError) as refused:
         request_service_certificate(three_node_mesh, "atlas")
-    assert refused.value.hint.startswith("repeat `cert add` with --name")
+    assert refused.value.hint.startswith("give it a name: certmesh cert grant wiki --to atlas")
 
 
 def test_service_certificate_is_issued_only_to_the_granted_member(
