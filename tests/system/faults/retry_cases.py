@@ -23,6 +23,7 @@ from broker.wire.backup import TakeBackup
 from broker.wire.backup_copies import SetBackupCopies
 from broker.wire.base import Request
 from broker.wire.dashboard import GrantDashboardAccess, WithdrawDashboardAccess
+from broker.wire.deployments import DeploymentReport
 from broker.wire.end_access import EndAccess
 from broker.wire.enrollment import (
     CreateInvite,
@@ -55,7 +56,12 @@ from broker.wire.remote_workers import (
     RegisterRemoteWorkerKey,
     RevokeRemoteWorker,
 )
-from broker.wire.renewal import RenewCallerCertificate, RenewWithLease, ReportInstalledCertificate
+from broker.wire.renewal import (
+    RenewCallerCertificate,
+    RenewWithLease,
+    ReportInstalledCertificate,
+    ReportOwnCertificate,
+)
 from broker.wire.reporters import SetReporters
 from broker.wire.rollover import AbortRollover, FinishRollover, StartRollover
 from broker.wire.roster import (
@@ -67,6 +73,7 @@ from broker.wire.roster import (
     RequestMemberRenewal,
     RevokeMember,
 )
+from broker.wire.service_page import RequestServiceRenewal
 from broker.wire.ssh import RevokeSSHCA, RevokeSSHUser, SignSSHUserKey
 from broker.wire.tokens import CreateToken, RevokeToken
 from broker.wire.work import CompleteWork, LeaseWork, LeaseWorkReply, RenewMember, WorkFailed
@@ -238,6 +245,12 @@ def _prepare_renewal_request(stage: PreparedMesh, ask: Ask) -> Request:
     return RequestMemberRenewal("oak", OPERATOR)
 
 
+def _prepare_service_renewal_request(_stage: PreparedMesh, ask: Ask) -> Request:
+    services = (DeploymentReport("web", "unknown"),)
+    ask(Service.RENEWAL, ReportOwnCertificate(False, "", 0, 0, "unknown", "", deployments=services))
+    return RequestServiceRenewal("atlas", "web", OPERATOR)
+
+
 def _prepare_work_completion(_stage: PreparedMesh, ask: Ask) -> Request:
     """Obtain a work lease for a member's renewal, and return the request that reports failure."""
     lease_id, _host = _lease_member_renewal(ask)
@@ -296,6 +309,7 @@ CASES: dict[type[Request], RetryCase] = {
         lambda _: ChangeMemberSANs("oak", ("wiki.home.internal",), (), OPERATOR)
     ),
     RequestMemberRenewal: RetryCase(Service.CONSOLE, _prepare_renewal_request),
+    RequestServiceRenewal: RetryCase(Service.CONSOLE, _prepare_service_renewal_request),
     NominateStandby: _make_console_retry_case(lambda _: NominateStandby("oak", OPERATOR)),
     RemoveStandby: _make_console_retry_case(lambda _: RemoveStandby("fir", OPERATOR)),
     CreateToken: _make_console_retry_case(
