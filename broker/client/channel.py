@@ -7,7 +7,7 @@ import zmq
 from broker.client.protocol import WaitingForLedgerError, broker_unavailable_error
 from broker.common.errors import MeshError, UnavailableError
 from broker.common.runtime.paths import Paths
-from broker.common.runtime.sockets import connect_dealer
+from broker.common.runtime.sockets import connect_dealer, send_frames
 
 __all__ = [
     "READABLE",
@@ -51,7 +51,7 @@ class Channel:
         Return False, queuing nothing, if that is not possible.
         """
         try:
-            self.socket.send_multipart(frames, zmq.NOBLOCK)
+            send_frames(self.socket, frames)
         except zmq.Again:
             return False
         return True

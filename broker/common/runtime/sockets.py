@@ -68,6 +68,18 @@ REMOTE_RECONNECT_MS_MAX = 2_000
 KEEPALIVE_EVERY_S = 1
 ZAP_ENDPOINT = "inproc://zeromq.zap.01"
 """The fixed endpoint to which libzmq sends authentication requests (ZeroMQ RFC 27)."""
+_MORE_FLAGS = zmq.NOBLOCK | zmq.SNDMORE
+
+
+def send_frames(socket: "zmq.Socket[bytes]", frames: Sequence[bytes]) -> None:
+    """Send a message without blocking. `send_multipart` spends most of its time on enum flags.
+
+    Raises:
+        zmq.ZMQError: Nothing was queued.
+    """
+    for frame in frames[:-1]:
+        socket.send(frame, _MORE_FLAGS)
+    socket.send(frames[-1], zmq.NOBLOCK)
 
 
 def bind_request_router(

@@ -271,7 +271,7 @@ class RosterQueries(HostNameHistoryQueries):
 
     def list_member_key_hashes(self, member_id: str, limit: int) -> list[CertifiedKeyRow]:
         """Return the keys of a member's certificates, newest first."""
-        return self._fetch_rows(CertifiedKeyRow, _KEYS, (member_id, limit))
+        return [CertifiedKeyRow(**row) for row in self._fetch_all_named(_KEYS, (member_id, limit))]
 
     def find_certificate_by_key_hash(self, member_id: str, key_hash: str) -> CertificateRow | None:
         """Return the newest certificate for this key among the member's last `KEY_LOOKBACK`."""

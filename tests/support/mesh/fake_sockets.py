@@ -36,6 +36,7 @@ class FakeRouterSocket:
     def __init__(self) -> None:
         self.waiting: list[list[bytes]] = []
         self.sent: list[list[bytes]] = []
+        self._frames: list[bytes] = []
 
     def getsockopt(self, option: int) -> int:
         """Return the poll events; the socket is always writable."""
@@ -53,9 +54,12 @@ class FakeRouterSocket:
         """Return the rest of the message."""
         return self.waiting.pop(0)
 
-    def send_multipart(self, frames: list[bytes], _flags: int) -> None:
-        """Record the outgoing message."""
-        self.sent.append(frames)
+    def send(self, frame: bytes, flags: int) -> None:
+        """Record the outgoing message once it is complete."""
+        self._frames.append(frame)
+        if not flags & zmq.SNDMORE:
+            self.sent.append(self._frames)
+            self._frames = []
 
     def queue_request(self, identity: bytes, number: int, request: Request) -> None:
         """Queue a request whose ID encodes `number`."""

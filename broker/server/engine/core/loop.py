@@ -17,6 +17,7 @@ import zmq
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.errors import OversizedMessageError, StorageError
 from broker.common.runtime.signals import StopSignal
+from broker.common.runtime.sockets import send_frames
 from broker.common.runtime.wakeup import PollWakeupEvent
 from broker.common.units import Millis, UnixSeconds
 from broker.server.engine.core.batch import Batch
@@ -276,7 +277,7 @@ class BrokerLoop:
         for entry in outgoing:
             frames = _encode_reply(entry)
             try:
-                entry.caller.socket.send_multipart([entry.caller.route, *frames], zmq.NOBLOCK)
+                send_frames(entry.caller.socket, [entry.caller.route, *frames])
             except zmq.ZMQError:
                 # The peer is gone or is not reading. Its retry gets the stored reply.
                 continue
@@ -285,7 +286,7 @@ class BrokerLoop:
         for event in events:
             topic = event.__struct_config__.tag
             assert isinstance(topic, str)
-            self._events.send_multipart([topic.encode(), *encode(event)], zmq.NOBLOCK)
+            send_frames(self._events, [topic.encode(), *encode(event)])
 
     def _shut_down(self) -> None:
         self.process_one_batch(self._sockets)

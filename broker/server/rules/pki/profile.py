@@ -7,6 +7,7 @@ regardless of the policy code. All violations are reported together.
 See RFC 5280 4.2.1.6 and 4.2.1.10, and RFC 1123 2.1 for host names.
 """
 
+import functools
 import ipaddress
 import re
 from collections.abc import Iterator, Sequence
@@ -184,6 +185,7 @@ def _raise_if_problems(
         raise CSRRejectedError("; ".join(problems))
 
 
+@functools.lru_cache(maxsize=64)  # one certificate's checks parse each of its names several times
 def parse_ip_san(san: str) -> Address | None:
     """Parse a SAN as an IP address; return None if it is not one."""
     # Fast path: most SANs are DNS names, and each failed parse raises an exception.

@@ -5,6 +5,7 @@ domains or networks and is never a single label. `rules.policy.rules` builds the
 including wildcards, on top of this.
 """
 
+import functools
 import ipaddress
 import re
 from collections.abc import Iterable, Sequence
@@ -156,6 +157,7 @@ def _is_in_domain(san: str, pattern: str) -> bool:
     return san == base or san.endswith("." + base)
 
 
+@functools.lru_cache(maxsize=64)
 def _parse_address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
     # Fast path: most SANs are DNS names, and each failed parse raises an exception.
     if not text[-1:].isdigit() and ":" not in text:

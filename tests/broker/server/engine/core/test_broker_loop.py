@@ -66,8 +66,8 @@ def test_control_requests_are_answered_before_ordinary_requests(home: Path) -> N
     loop, control, requests = make_broker_loop_with_fake_sockets(broker)
     console = broker.register_worker(Service.CONSOLE)
     order: list[str] = []
-    control.send_multipart = lambda *_: order.append("control")  # type: ignore[method-assign]  # spied
-    requests.send_multipart = lambda *_: order.append("requests")  # type: ignore[method-assign]  # spied
+    control.sent = SimpleNamespace(append=lambda _: order.append("control"))
+    requests.sent = SimpleNamespace(append=lambda _: order.append("requests"))
     for number in range(5):
         requests.queue_request(console, number, GetNode())
     control.queue_request(console, 9, GetNode())
