@@ -1,6 +1,7 @@
 """Base class of each subsystem's state."""
 
 import msgspec
+from typing_extensions import override
 
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
@@ -17,3 +18,8 @@ class Subsystem(msgspec.Struct):
     settings: Settings
     paths: Paths
     ledger: Ledger
+
+    @override
+    def __repr__(self) -> str:
+        """Name the class alone. The fields would repeat every lower subsystem, for minutes."""
+        return f"<{type(self).__name__}>"
