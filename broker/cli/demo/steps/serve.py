@@ -173,7 +173,6 @@ def check_renewal_reloads_service(ctx: DemoContext) -> str:
     )
     original_socket: socket.socket = open_connection.tls
     before = tls.read_live_certificate_serial(node)
-    runs_before = len(_get_hook_runs(ctx))
     after = poll_until(
         f"a renewed certificate on {node.name}",
         lambda: serial if (serial := tls.read_live_certificate_serial(node)) != before else None,
@@ -191,7 +190,7 @@ def check_renewal_reloads_service(ctx: DemoContext) -> str:
     _check_nginx_serves_certificate(ctx, after)
     run = poll_until(
         "the hook run to appear in the hook log",
-        lambda: _find_new_hook_run(ctx, runs_before),
+        lambda: _find_hook_run(ctx, after),
         APP_TIMEOUT_S,
         log=None,
     )
@@ -241,14 +240,9 @@ def _ensure_reload_hooks(ctx: DemoContext) -> None:
     ctx.node_c.run_cli_checked("hook", "add", HOOK, *user_option, "--", *reload)
 
 
-def _get_hook_runs(ctx: DemoContext) -> list[dict[str, object]]:
-    runs = find_json_value(ctx.node_c.run_cli_checked("hook", "log", HOOK), "runs")
-    return list(runs or ())
-
-
-def _find_new_hook_run(ctx: DemoContext, before: int) -> dict[str, object] | None:
-    runs = _get_hook_runs(ctx)
-    return runs[0] if len(runs) > before else None
+def _find_hook_run(ctx: DemoContext, serial: str) -> dict[str, object] | None:
+    runs = find_json_value(ctx.node_c.run_cli_checked("hook", "log", HOOK), "runs") or ()
+    return next((run for run in runs if run.get("serial") == serial), None)
 
 
 def _check_deployment_reported(ctx: DemoContext, serial: str) -> None:

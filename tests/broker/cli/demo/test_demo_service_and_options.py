@@ -13,12 +13,14 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from broker.cli.demo import main
+from broker.cli.demo import main, nginx, tls
 from broker.cli.demo.checks import StepError, poll_until
 from broker.cli.demo.command import StepRange
+from broker.cli.demo.context import DemoContext, DemoOptions
 from broker.cli.demo.display import DemoProgressPrinter, read_log_tail
 from broker.cli.demo.node import CommandResult, DemoNode, find_json_value
 from broker.cli.demo.runner import STEPS, select_steps
+from broker.cli.demo.steps import serve
 from broker.cli.demo.tls import (
     NonReconnectingTLSConnection,
     TLSEndpoint,
@@ -136,6 +138,32 @@ def test_demo_service_reload_swaps_certificate_and_keeps_open_connections(
     assert connection.get("/")[0] == 200
     assert connection.sock is line
     connection.close()
+
+
+def test_renewal_step_finds_the_hook_run_of_a_renewal_right_after_its_start(
+    demo_https_service: DemoHTTPSService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service, read_serial = demo_https_service, tls.read_live_certificate_serial
+    node = DemoNode("node-c", "127.0.0.1", service.home)
+    runs = [{"serial": read_serial(node), "exit": 0, "took_s": 1}]
+    answers = {"hooks": [{"name": serve.HOOK}], "runs": runs}
+
+    def read_serial_then_renew_once(node: DemoNode) -> str:
+        serial = read_serial(node)
+        if len(runs) == 1:
+            service.install_certificate(2)
+            runs.insert(0, {"serial": read_serial(node), "exit": service.reload(), "took_s": 2})
+            answers["member"] = {"served": "served", "served_serial": read_serial(node)}
+        return serial
+
+    monkeypatch.setattr(tls, "read_live_certificate_serial", read_serial_then_renew_once)
+    monkeypatch.setattr(tls, "APP_PORT", service.endpoint.port)
+    monkeypatch.setattr(nginx, "find_executable", lambda: None)
+    monkeypatch.setattr(DemoNode, "run_cli_checked", lambda *_: answers)
+    display = DemoProgressPrinter(json=True, color=False)
+    ctx = DemoContext(DemoOptions(), display, service.home, node, node, node, app=service.process)
+
+    assert serve.check_renewal_reloads_service(ctx).endswith("hook reload-app 2 s")
 
 
 def test_demo_service_keeps_old_certificate_when_new_key_does_not_match(
