@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from broker.wire.access import Person
 from broker.wire.base import Body, Message, RedactedRepr, with_schema_name
 from broker.wire.ids import Count, Hex, Host, Sequence, ServedState, Term, Text, UnixSeconds
 from broker.wire.policy import Patterns
@@ -22,7 +23,8 @@ class CreateInviteBody(Body, frozen=True):
 
     With `uses`, which needs the `admin` scope, the invite is reusable and `host` is a pattern such
     as `web-*`. Hosts must then join from one of `networks`, if any are given. `approve` queues each
-    join for approval; if it is null, the mesh's profile decides.
+    join for approval; if it is null, the mesh's profile decides. `person` becomes the owner of each
+    host that joins. An API token cannot set it.
     """
 
     host: Host
@@ -32,6 +34,7 @@ class CreateInviteBody(Body, frozen=True):
     uses: Count = 0
     networks: Patterns = ()
     approve: bool | None = None
+    person: Person = ""
 
 
 class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
@@ -53,6 +56,7 @@ class InviteCreated(RedactedRepr, Message, frozen=True, tag="invite-created"):
     uses: Count = 0
     networks: Patterns = ()
     approve: bool = False
+    person: Person = ""
 
 
 class CertificateView(Message, frozen=True, tag="certificate-view"):

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from broker.wire.access import Person
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Ack, Body, RedactedRepr, Reply, Request, with_schema_name
 from broker.wire.ids import DER, Count, Hex, Host, Port, Term, Text, TOTPCode, UnixSeconds
@@ -15,7 +16,8 @@ class CreateInvite(Request, frozen=True, tag="create-invite"):
     """Register an invite. The caller generates the secret and sends only its SHA-256 hash.
 
     With `uses`, the invite is reusable and `host` is a pattern such as `web-*`. `networks` and
-    `approve` apply only then. If `approve` is null, the mesh's profile decides.
+    `approve` apply only then. If `approve` is null, the mesh's profile decides. `person` becomes
+    the owner of each host that joins with it.
     """
 
     secret_hash: Hex
@@ -27,6 +29,7 @@ class CreateInvite(Request, frozen=True, tag="create-invite"):
     uses: Count = 0
     networks: Patterns = ()
     approve: bool | None = None
+    person: Person = ""
 
 
 class InviteView(Reply, frozen=True, tag="invite-view"):
@@ -34,6 +37,7 @@ class InviteView(Reply, frozen=True, tag="invite-view"):
 
     The invite string contains `primary`, `standbys` and `pin` as well as the secret. `uses` is 0
     unless the invite is reusable. `used` then counts the hosts that joined or wait for approval.
+    `person` becomes the owner of its hosts.
     """
 
     invite_id: Hex
@@ -50,6 +54,7 @@ class InviteView(Reply, frozen=True, tag="invite-view"):
     networks: Patterns = ()
     approve: bool = False
     standbys: tuple[NodeEndpoint, ...] = ()
+    person: Person = ""
 
 
 class ListInvites(Request, frozen=True, tag="list-invites"):

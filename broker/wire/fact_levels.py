@@ -26,7 +26,7 @@ OWNERS_LEVEL = 6
 """The release that added owners, replaced kits and members' copies of the backup."""
 REPORTERS_LEVEL = 7
 """The release that added reporters and the renewal of a service from the dashboard."""
-CURRENT_LEVEL = 7
+CURRENT_LEVEL = 8
 """The level that this code reports. Closing it does not raise it; the next new record does."""
 
 _RELEASED_TAGS = {
@@ -67,7 +67,8 @@ OPEN_LEVEL = max(_RELEASED_TAGS) + 1
 FIELD_LEVELS: dict[str, dict[str, int]] = {
     "mesh.created": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
     "policy.changed": {"crl_url": SSH_LEVEL, "host_domain": LOGIN_LEVEL},
-    "invite.created": {"parent": LOGIN_LEVEL},
+    "invite.created": {"parent": LOGIN_LEVEL, "person": CURRENT_LEVEL},
+    "invite.reusable_created": {"person": CURRENT_LEVEL},
     "guest.probes_changed": {"has_new_schemes": LOGIN_LEVEL},
     "guest.created": {"shared": ROOT_KEY_LEVEL, "has_host_in_label": ROOT_KEY_LEVEL},
     "guest.changed": {"shared": ROOT_KEY_LEVEL},

@@ -19,6 +19,7 @@ class InviteCreated(JournalRecord, frozen=True, tag="invite.created"):
     """A single-use invite for one host was created. `invite_id` is the SHA-256 of its secret.
 
     If `parent` is set, the invite stands for one use of that reusable invite, and has no secret.
+    `person` becomes the owner of the host.
     """
 
     invite_id: ids.Hex
@@ -27,12 +28,14 @@ class InviteCreated(JournalRecord, frozen=True, tag="invite.created"):
     expires_at: ids.UnixSeconds
     rejoin: bool = False
     parent: ids.Hex = ""
+    person: ids.Text = ""
 
 
 class ReusableInviteCreated(JournalRecord, frozen=True, tag="invite.reusable_created"):
     """An invite was created for up to `uses` hosts whose names match `pattern`.
 
     `invite_id` is the SHA-256 of its secret. Without `networks`, hosts may join from any address.
+    `person` becomes the owner of each host.
     """
 
     invite_id: ids.Hex
@@ -42,6 +45,7 @@ class ReusableInviteCreated(JournalRecord, frozen=True, tag="invite.reusable_cre
     networks: tuple[ids.Text, ...] = ()
     approve: bool = False
     rejoin: bool = False
+    person: ids.Text = ""
 
 
 class InviteUsed(JournalRecord, frozen=True, tag="invite.used"):

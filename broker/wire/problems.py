@@ -249,7 +249,7 @@ class ProblemCode(StrEnum):
     INVITE_SPENT = "invite.spent"
     """A reusable invite has no uses left."""
     INVITE_STILL_VALID = "invite.still_valid"
-    """The reusable invite that enrolled a revoked host is still valid."""
+    """An invite that enrolled a revoked host, or names a person whose access ended, is valid."""
 
     KIT_LACKS_ROOT_KEY = "kit.lacks_root_key"
     """The new recovery kit does not open the root key."""

@@ -49,6 +49,7 @@ def build_invite_request(
         uses=body.uses,
         networks=body.networks,
         approve=body.approve,
+        person=body.person,
     )
 
 
@@ -91,6 +92,7 @@ def build_invite_with_secret(view: InviteView, secret: str) -> console_api.Invit
         uses=view.uses,
         networks=view.networks,
         approve=view.approve,
+        person=view.person,
     )
 
 

@@ -24,6 +24,7 @@ from workers.console import api_rules
 from workers.shared.httpserver import idempotency
 from workers.shared.httpserver.routes import (
     BrokerRequester,
+    Caller,
     HTTPRequest,
     HTTPResponse,
     make_json_response,
@@ -60,6 +61,8 @@ class LocalNodeAPIHandler:
                 "creating a reusable invite requires the admin scope",
                 hint="create a single-use invite for each host instead",
             )
+        if body.person:
+            _require_right_to_set_host_owner(request.caller)
         ttl_s = self._settings.enrollment.invite_ttl.s
         broker_request = api_rules.build_invite_request(
             body, secret, request.caller.operator, ttl_s
@@ -108,6 +111,15 @@ class LocalNodeAPIHandler:
         limit = min(request.get_int_query_parameter("limit"), RUNS_SHOWN_MAX)
         return make_json_response(
             read_recent_hook_runs(self._paths, request.query.get("name", ""), limit)
+        )
+
+
+def _require_right_to_set_host_owner(caller: Caller) -> None:
+    """Allow the callers that can set a host's owner directly: a local user, and an admin's page."""
+    if caller.lacks_admin_scope or (caller.is_token_or_session and not caller.by_page):
+        raise ForbiddenError(
+            "this caller cannot give a host an owner",
+            hint="omit the owner, or on a CA host, run: certmesh invite create HOST --owner PERSON",
         )
 
 

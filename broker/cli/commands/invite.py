@@ -1,11 +1,13 @@
 """`certmesh invite`: manage invites, for one host name or for all that match a pattern."""
 
+import shlex
 import sys
 from collections.abc import Iterable, Iterator
 
 import click
 
 from broker.cli.api.client import APIClient
+from broker.cli.commands.access import owner_option
 from broker.cli.commands.host import replacement
 from broker.cli.context import CLIContext
 from broker.cli.node.options import warn_about_bridge_network
@@ -89,6 +91,7 @@ def invite() -> None:
     default=None,
     help="With --uses: whether each join needs approval (default: only in my-organization).",
 )
+@owner_option
 @click.option("--qr", is_flag=True, help="Also print the invite as a QR code on stderr.")
 @pass_session
 def create(  # noqa: PLR0913 (one parameter per option)
@@ -101,6 +104,7 @@ def create(  # noqa: PLR0913 (one parameter per option)
     uses: int | None,
     networks: tuple[str, ...],
     approve: bool | None,
+    owner: str,
     qr: bool,
 ) -> None:
     """Create an invite for HOST. The invite is shown only once.
@@ -121,21 +125,20 @@ def create(  # noqa: PLR0913 (one parameter per option)
         raise click.UsageError("--from and --approve require --uses")
     if len(networks) > PATTERNS_MAX:
         raise click.UsageError(f"--from can be given at most {PATTERNS_MAX} times")
-    params = CreateInviteBody(host, san, ttl.s if ttl else 0, rejoin, uses or 0, networks, approve)
+    params = CreateInviteBody(
+        host, san, ttl.s if ttl else 0, rejoin, uses or 0, networks, approve, owner
+    )
     api = ctx.create_api_client()
     created = ctx.unless_done(lambda: api.post("/v1/invites", InviteCreated, params))
     if created is None:
-        ctx.screen.print_note(
-            "a second machine needs a name of its own, whatever its hostname: "
-            f"{ctx.format_command('invite create NAME')}; if {host} was rebuilt: "
-            + ctx.format_command(f"invite create {host} --rejoin")
-        )
-        if ctx.json:
-            ctx.screen.print_json(
-                "invite-create",
-                to_json_value(_build_empty_invite_for_member(api, params)) | {"changed": False},
-            )
+        _report_existing_host(ctx, api, params)
         return
+    if owner and not created.person:
+        api.call(RevokeInvite(created.invite_id))
+        raise ConflictError(
+            "this node still runs an older release, whose invites cannot name an owner",
+            hint=f"run {ctx.format_command('restart')}, then try again",
+        )
     ctx.screen.report_all(wildcards.list_problems(created.sans))
     if ctx.json:
         ctx.screen.print_json("invite-create", to_json_value(created) | {"changed": True})
@@ -152,6 +155,25 @@ def create(  # noqa: PLR0913 (one parameter per option)
     replacement.note_what_rejoining_ends(ctx, params)
 
 
+def _report_existing_host(ctx: CLIContext, api: APIClient, params: CreateInviteBody) -> None:
+    host = params.host
+    ctx.screen.print_note(
+        "a second machine needs a name of its own, whatever its hostname: "
+        f"{ctx.format_command('invite create NAME')}; if {host} was rebuilt: "
+        + ctx.format_command(f"invite create {host} --rejoin")
+    )
+    if params.person:
+        command = shlex.join(("access", "set-owner", host, params.person, "--kind", "host"))
+        ctx.screen.print_note(
+            f"its owner was not changed; to set it: {ctx.format_command(command)}"
+        )
+    if ctx.json:
+        ctx.screen.print_json(
+            "invite-create",
+            to_json_value(_build_empty_invite_for_member(api, params)) | {"changed": False},
+        )
+
+
 def _is_standby(api: APIClient) -> bool:
     try:
         return api.call(GetNode()).role == "standby"
@@ -163,6 +185,8 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
     until = format_rfc3339(created.expires_at)
     if not created.uses:
         yield f"single-use invite for {created.host}, valid until {until}"
+        if created.person:
+            yield f"the host will belong to {created.person}"
         if rejoin:
             yield "the host that uses this invite replaces the existing host with that name"
         yield "on the new host, run:  sudo certmesh join 'INVITE'"
@@ -172,6 +196,8 @@ def _describe_new_invite(created: InviteCreated, *, rejoin: bool) -> Iterator[st
     source = f" from {', '.join(created.networks)}" if created.networks else ""
     hosts = format_count(created.uses, "host")
     yield f"reusable invite for up to {hosts} named {created.host}{source}, valid until {until}"
+    if created.person:
+        yield f"each host will belong to {created.person}"
     if created.approve:
         yield "each host waits for your approval:  certmesh approval list"
     else:

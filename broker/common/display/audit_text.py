@@ -154,6 +154,16 @@ _TEMPLATE_OVERRIDES: tuple[tuple[str, Callable[[Mapping[str, Any]], bool], str],
         "{host} presented a reusable invite",
     ),
     (
+        "invite.created",
+        lambda fields: bool(fields.get("person")),
+        "{host} was invited for {person}",
+    ),
+    (
+        "invite.reusable_created",
+        lambda fields: bool(fields.get("person")),
+        "up to {uses} hosts named {pattern} were invited for {person}",
+    ),
+    (
         "failover.promoted",
         lambda fields: fields.get("cause") == "silence",
         "{host} became primary because the previous one stopped responding",

@@ -27,6 +27,11 @@ class OwnerQueries(MergeQueries):
     def get_owner(self, credential_id: str) -> OwnerSet | None:
         return self._fetch_row(OwnerSet, _OWNER, (credential_id,))
 
+    def get_person(self, credential_id: str) -> str:
+        """Return the owner's name, or "" if there is none."""
+        owner = self.get_owner(credential_id)
+        return owner.person if owner else ""
+
     def get_owner_record(self, credential_id: str) -> HistoryRecord | None:
         statement = "SELECT sequence FROM owners WHERE credential_id = ?"
         row = self._fetch_one(statement, (credential_id,))

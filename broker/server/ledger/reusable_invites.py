@@ -18,11 +18,11 @@ CLAIM_GRACE_S = 86_400
 """How long after its expiry an approved request can still be redeemed for a certificate."""
 
 _INSERT = """INSERT INTO reusable_invites (sequence, invite_id, pattern, uses, expires_at,
-    created_at, networks, approve, rejoin) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"""
+    created_at, networks, approve, rejoin, person) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"""
 _REVOKE = """UPDATE reusable_invites SET revoked_sequence = ?
     WHERE invite_id = ? AND revoked_sequence = 0"""
 _SELECT = """SELECT invite_id, pattern, uses, expires_at, created_at, revoked_sequence, networks,
-    approve, rejoin FROM reusable_invites"""
+    approve, rejoin, person FROM reusable_invites"""
 _BY_MEMBER = f"""{_SELECT} WHERE invite_id IN (
     SELECT parent FROM invites WHERE parent <> '' AND member_id = ?)"""
 _IN_FORCE = f"{_SELECT} WHERE revoked_sequence = 0 AND expires_at > ? ORDER BY sequence DESC"
@@ -51,6 +51,7 @@ class ReusableInviteRow(msgspec.Struct, frozen=True):
     networks: tuple[str, ...]
     approve: bool
     rejoin: bool
+    person: str
 
     @property
     def is_revoked(self) -> bool:
@@ -61,9 +62,10 @@ def apply_created(
     db: Connection, fact: facts.ReusableInviteCreated, ctx: sql_common.JournalRowContext
 ) -> None:
     limits = (fact.uses, fact.expires_at, ctx.at, sql_common.encode_json_column(fact.networks))
+    options = (fact.approve, fact.rejoin, fact.person)
     db.execute(
         sql_common.add_on_conflict_clause_if_merged(_INSERT, ctx),
-        (ctx.sequence, fact.invite_id, fact.pattern, *limits, fact.approve, fact.rejoin),
+        (ctx.sequence, fact.invite_id, fact.pattern, *limits, *options),
     )
 
 

@@ -131,6 +131,7 @@ class InviteRow(msgspec.Struct, frozen=True):
     term: int = 0
     rejoin: bool = False
     parent: str = ""
+    person: str = ""
 
 
 class ApprovalRow(msgspec.Struct, frozen=True):

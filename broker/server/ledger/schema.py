@@ -134,6 +134,7 @@ MIGRATIONS: tuple[Migration, ...] = (
     (_rebuild_derived_tables,),
     (_rebuild_derived_tables,),
     (_rebuild_derived_tables,),
+    (_rebuild_derived_tables,),
 )
 
 

@@ -223,7 +223,8 @@ PROJECTIONS: tuple[str, ...] = (
         used_sequence INTEGER NOT NULL DEFAULT 0,
         used_stamp TEXT NOT NULL DEFAULT '',
         rejoin INTEGER NOT NULL DEFAULT 0,
-        parent TEXT NOT NULL DEFAULT ''
+        parent TEXT NOT NULL DEFAULT '',
+        person TEXT NOT NULL DEFAULT ''
     ) STRICT""",
     "CREATE INDEX invites_by_parent ON invites (parent) WHERE parent <> ''",
     "CREATE INDEX invites_by_member ON invites (member_id) WHERE parent <> ''",
@@ -240,7 +241,8 @@ PROJECTIONS: tuple[str, ...] = (
         networks TEXT NOT NULL,
         approve INTEGER NOT NULL,
         rejoin INTEGER NOT NULL,
-        revoked_sequence INTEGER NOT NULL DEFAULT 0
+        revoked_sequence INTEGER NOT NULL DEFAULT 0,
+        person TEXT NOT NULL DEFAULT ''
     ) STRICT""",
     """CREATE TABLE approvals (
         sequence INTEGER PRIMARY KEY,

@@ -268,7 +268,9 @@ class InProcessMesh:
 
     # Operator and worker actions
 
-    def join(self, host: str, number: int, *, rejoin: bool = False) -> InProcessNode:
+    def join(
+        self, host: str, number: int, *, rejoin: bool = False, owner: str = ""
+    ) -> InProcessNode:
         """Enroll a host by invite at the active primary.
 
         A host that rejoins gets a new home directory.
@@ -276,7 +278,7 @@ class InProcessMesh:
         primary = self.primary()
         secret = f"secret-{host}-{number}"
         digest = hashlib.sha256(secret.encode()).hexdigest()
-        invite = CreateInvite(digest, host, (), 3600, "ann", rejoin)
+        invite = CreateInvite(digest, host, (), 3600, "ann", rejoin, person=owner)
         primary.ask(Service.CONSOLE, invite, InviteView)
         self.keys[host] = ec.generate_private_key(ec.SECP256R1())
         request = make_join_request(

@@ -174,6 +174,17 @@ def test_invite_scope_cannot_create_a_reusable_invite(dashboard_harness: Dashboa
     assert not dashboard_harness.broker.received_requests(CreateInvite)
 
 
+def test_admin_token_cannot_name_an_invites_owner(dashboard_harness: DashboardHarness) -> None:
+    response = requests.post(
+        f"{dashboard_harness.url}/v1/invites",
+        json={"host": "laptop", "person": "anna"},
+        headers={"Authorization": f"Bearer {TOKEN}"},
+        timeout=PATIENCE_S,
+    )
+    assert (response.status_code, "owner" in response.json()["detail"]) == (403, True)
+    assert not dashboard_harness.broker.received_requests(CreateInvite)
+
+
 def test_admin_token_cannot_use_local_only_routes(dashboard_harness: DashboardHarness) -> None:
     """A token that could create tokens would outlive its own revocation."""
     for method, path in (("GET", "/v1/tokens"), ("POST", "/v1/tokens"), ("POST", "/v1/ca/unlock")):

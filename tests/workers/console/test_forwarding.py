@@ -33,7 +33,7 @@ from broker.wire.enrollment import (
     ListInvites,
     RevokeInvite,
 )
-from broker.wire.fact_levels import CURRENT_LEVEL, OWNERS_LEVEL, SSH_LEVEL
+from broker.wire.fact_levels import CURRENT_LEVEL, OWNERS_LEVEL, REPORTERS_LEVEL, SSH_LEVEL
 from broker.wire.facts import RequestForwarded
 from broker.wire.failover import PromoteNode, RemoveStandby, StepDown, StepDownAnswer
 from broker.wire.ids import Service
@@ -532,7 +532,9 @@ def test_option_that_the_primary_lacks_is_refused_with_advice_to_upgrade(
     assert "upgrade" in refusal.value.detail
 
 
-@pytest.mark.parametrize(("level", "recorded"), [(CURRENT_LEVEL, "p12"), (OWNERS_LEVEL, "")])
+@pytest.mark.parametrize(
+    ("level", "recorded"), [(CURRENT_LEVEL, "p12"), (REPORTERS_LEVEL, "p12"), (OWNERS_LEVEL, "")]
+)
 def test_file_format_is_forwarded_only_to_a_primary_that_reads_it(mesh, level, recorded):
     standby = mesh["birch"].broker
     known = standby_levels.PrimaryJournalFormatLevel("atlas", level, wall_clock_s())

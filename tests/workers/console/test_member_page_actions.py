@@ -83,6 +83,17 @@ def test_revoked_hosts_page_names_its_reusable_invite(site: PermanentDashboard) 
     assert "revoke the invite for web-*" in fetch(site, alice, "GET /members/web-1")[1]
 
 
+def test_only_an_admin_names_an_invites_owner(site: PermanentDashboard) -> None:
+    alice, field = site.grant("alice", "admin"), 'name="person"'
+    bob = site.grant("bob", "invite")
+    assert field not in fetch(site, bob, "GET /invites")[1]
+    assert fetch(site, bob, "POST /invites", "host=laptop&person=anna")[0] == 403
+    assert fetch(site, bob, "POST /invites", "host=pi&person=")[0] == 201
+    assert field in fetch(site, alice, "GET /invites")[1]
+    assert "belong to anna" in fetch(site, alice, "POST /invites", "host=laptop&person=anna")[1]
+    assert "for anna" in fetch(site, alice, "GET /invites")[1]
+
+
 def test_former_standbys_page_offers_to_report_a_theft(site: PermanentDashboard) -> None:
     alice, field = site.grant("alice", "admin"), 'name="stolen" value="true"'
     assert field not in fetch(site, alice, "GET /members/birch")[1]

@@ -1,6 +1,7 @@
 """The settings page (policy, enrollment and API tokens) and the invites page."""
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.common.display.invite_text import describe_invite
 from broker.wire.console_api import CreateInviteBody, InviteCreated
@@ -62,6 +63,7 @@ def build_create_invite_route(create: routes.Serve, renderer: TemplateRenderer) 
     async def serve(
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
+        request = replace(request, caller=replace(request.caller, by_page=True))
         created = msgspec.json.decode((await create(request, broker)).body, type=InviteCreated)
         content = {"created": created, "unreplicated": unreplicated.get_warning()}
         return renderer.render("invite.html", content, CREATED)

@@ -68,7 +68,7 @@ class Caller(msgspec.Struct, frozen=True):
 
     `account` is set for a shared local account, whose user must supply an operator name.
     `is_token_or_session` is set for an API token or a browser session, and `lacks_admin_scope` if
-    it has only narrower scopes.
+    it has only narrower scopes. `by_page` is set by a form that allows more than its API route.
     """
 
     source: str
@@ -77,6 +77,7 @@ class Caller(msgspec.Struct, frozen=True):
     account: str = ""
     lacks_admin_scope: bool = False
     is_token_or_session: bool = False
+    by_page: bool = False
 
 
 def apply_client_supplied_operator_name(caller: Caller, claimed: str) -> Caller:

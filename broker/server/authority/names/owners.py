@@ -13,7 +13,7 @@ from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import standby_levels
 from broker.server.ledger.ledger import Ledger
 from broker.wire.access import KIND_NOUNS, AccessKind
-from broker.wire.facts import OwnerSet
+from broker.wire.facts import AnyFact, OwnerSet
 
 PERSON_BYTES_MAX = 253
 
@@ -117,12 +117,34 @@ def require_support(node: NodeState) -> None:
     standby_levels.require_support(node, "owners", OwnerSet)
 
 
-def hand_down(ledger: Ledger, batch: Batch, host: str, old_id: str, new_id: str) -> None:
-    """Keep the owner of a host that joins again, so that it still ends with that person."""
-    owner = ledger.get_owner(old_id)
-    if owner is not None and owner.person:
-        noun = KIND_NOUNS[AccessKind.HOST]
-        batch.append(OwnerSet(new_id, noun, host, owner.person, owner.is_unconfirmed), host)
+def check_invite(node: NodeState, host: str, person: str, record: type[AnyFact]) -> str:
+    """Return the owner that a new invite names, as it is stored. `host` may be a pattern."""
+    if not (person := parse(person)):
+        return ""
+    member = node.ledger.member_by_host(host)
+    existing = node.ledger.get_person(member.member_id) if member else ""
+    if existing not in {"", person}:
+        raise ConflictError(
+            f"the host {host} already exists and has another owner",
+            hint="omit the owner to keep it, or first run: certmesh access set-owner "
+            f"{shlex.join((host, person))} --kind {AccessKind.HOST}",
+        )
+    standby_levels.require_support(node, "an invite with an owner", record, "person")
+    return person
+
+
+def assign_to_joining_host(
+    ledger: Ledger, batch: Batch, host: str, member_id: str, *, replaced_id: str, invited: str
+) -> None:
+    """Give a new member the owner of the one that it replaces, or else the `invited` person.
+
+    An invite never changes an owner, so a host that joins again still ends with the same person.
+    """
+    noun, earlier = KIND_NOUNS[AccessKind.HOST], ledger.get_owner(replaced_id)
+    if earlier is not None and earlier.person:
+        batch.append(OwnerSet(member_id, noun, host, earlier.person, earlier.is_unconfirmed), host)
+    elif invited:
+        batch.append(OwnerSet(member_id, noun, host, invited), host)
 
 
 def assign(

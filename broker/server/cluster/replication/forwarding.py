@@ -23,7 +23,7 @@ from broker.server.ledger.rows import MemberRow
 from broker.wire import codec
 from broker.wire import forwarding as wire
 from broker.wire.base import Ack, ErrorReply, Request
-from broker.wire.fact_levels import CURRENT_LEVEL
+from broker.wire.fact_levels import OWNERS_LEVEL
 from broker.wire.facts import RequestForwarded
 from broker.wire.ids import Service
 from broker.wire.reasons import Reason
@@ -46,7 +46,7 @@ def plan_forward(
         replication.authority, "forward", call.request_id, request.envelope
     )
     member = node.ledger.member_by_host(primary.host)
-    is_older = member is not None and standby_levels.get_member_level(node, member) < CURRENT_LEVEL
+    is_older = member is not None and standby_levels.get_member_level(node, member) <= OWNERS_LEVEL
     return wire.ForwardPlan(primary, proof, is_primary_older=is_older)
 
 

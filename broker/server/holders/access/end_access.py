@@ -1,27 +1,34 @@
 """End all of a person's access in one batch."""
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
 
+from msgspec.structs import replace
+
 from broker.common import offboarding
+from broker.common.display.formatting import short_id
 from broker.common.errors import MeshError, NotPrimaryError, StorageError
+from broker.server.authority.names import owners
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.holders.access.lookup import list_access
 from broker.server.holders.access.state import AccessState
-from broker.server.holders.enrollment import tokens
+from broker.server.holders.enrollment import invites, tokens
 from broker.server.holders.guests.handlers import handle_revoke_guest_request
 from broker.server.holders.login import blocks
 from broker.server.holders.roster.members import revoke_member
 from broker.wire import end_access as wire
 from broker.wire.api import APIRequest, R
 from broker.wire.enforcement import ListAccess
+from broker.wire.enrollment import ListInvites
 from broker.wire.facts import AccessEnded
 from broker.wire.guests import RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.login import BlockPerson
+from broker.wire.problems import Problem, ProblemCode
 from broker.wire.roster import RevokeMember
 from broker.wire.ssh import RevokeSSHUser
 from broker.wire.tokens import RevokeToken
@@ -36,7 +43,23 @@ def end_access(
     if not request.dry_run:
         with suppress(StandbyTooOldError):  # an older standby must not prevent a revocation
             batch.append(AccessEnded(request.person, request.also, request.keep), request.operator)
+        if remaining := tuple(_iter_open_invites(access, batch, caller, request.person)):
+            return replace(answer, problems=answer.problems + remaining, needs_attention=True)
     return answer
+
+
+def _iter_open_invites(
+    access: AccessState, batch: Batch, caller: Caller, person: str
+) -> Iterator[Problem]:
+    """Warn of each invite with which a host could still join for this person."""
+    listed = invites.list_invites(access.roster.enrollment, batch, caller, ListInvites())
+    for invite in listed.invites:
+        if invite.state == "open" and invite.person and invite.person == owners.normalize(person):
+            text = (
+                f"the invite for {invite.host} can still enroll a host for {invite.person}; to "
+                f"end it: certmesh invite revoke {short_id(invite.invite_id)}"
+            )
+            yield Problem(ProblemCode.INVITE_STILL_VALID, text, invite.host)
 
 
 @dataclass

@@ -15,6 +15,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys.state import TOTP_ROTATION_TTL_MS, PendingTOTPRotation
+from broker.server.authority.names import owners
 from broker.server.authority.names.name_registry import require_member_names_unused
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.cluster.replication import key_custody, theft_reviews
@@ -86,6 +87,7 @@ def _create_single_use_invite(
     )
     require_member_names_unused(enrollment.ledger, mesh, host, extra_sans, now=caller.now)
     name_conflicts.check_addresses_unused(enrollment, host, extra_sans, caller.now)
+    person = owners.check_invite(enrollment.node, host, request.person, facts.InviteCreated)
     _check_host_name_free_or_rejoinable(
         enrollment.ledger.member_by_host(host), extra_sans, rejoin=request.rejoin
     )
@@ -95,6 +97,7 @@ def _create_single_use_invite(
         sans=extra_sans,
         expires_at=UnixSeconds(caller.now + ttl_s),
         rejoin=request.rejoin,
+        person=person,
     )
     batch.append(fact, request.operator)
     row = enrollment.ledger.invite(request.secret_hash)
@@ -288,6 +291,7 @@ def _build_invite_view(
         mesh_id=mesh.mesh_id,
         primary=_get_primary(enrollment),
         rejoin=row.rejoin,
+        person=row.person,
     )
 
 
@@ -311,6 +315,7 @@ def _build_reusable_invite_view(
         used=used,
         networks=row.networks,
         approve=row.approve,
+        person=row.person,
     )
 
 

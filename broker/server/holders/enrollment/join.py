@@ -8,7 +8,7 @@ from broker.common import errors
 from broker.common.settings import advertised_addresses
 from broker.common.text import quote_if_unprintable
 from broker.common.units import UnixSeconds
-from broker.server.authority.names import host_domain
+from broker.server.authority.names import host_domain, owners
 from broker.server.authority.names.name_registry import require_member_names_unused
 from broker.server.authority.signing import issue
 from broker.server.engine.core.batch import Batch
@@ -27,7 +27,7 @@ from broker.server.holders.enrollment.credential import (
 )
 from broker.server.holders.enrollment.state import EnrollmentState
 from broker.server.ledger.reusable_invites import CLAIM_GRACE_S
-from broker.server.ledger.rows import ApprovalRow, MeshRow
+from broker.server.ledger.rows import ApprovalRow, InviteRow, MeshRow
 from broker.server.rules.pki.csr import CertificateRequest, parse_csr
 from broker.server.rules.policy import names
 from broker.server.rules.policy.rules import (
@@ -142,7 +142,8 @@ def _enroll_host_or_queue_for_approval(
         server_name=names.make_tls_server_name(request.host, mesh.domain),
     )
     issued = issue.sign_member_certificate(enrollment.authority, caller, csr, subject)
-    name_conflicts.replace_member(enrollment, batch, conflict, subject.member_id)
+    name_conflicts.replace_member(enrollment, batch, conflict)
+    _assign_owner(enrollment, batch, subject, conflict, credential.invite)
     reusable.record_child(enrollment.ledger, batch, credential.invite)
     mark_join_credential_used(batch, credential, csr.key_hash, subject.member_id)
     _append_member_joined_to_journal(batch, subject, endpoint, credential.method)
@@ -263,7 +264,8 @@ def _issue_after_approval(
         server_name=names.make_tls_server_name(row.host, mesh.domain),
     )
     _use_invite_after_approval(enrollment, batch, row, subject)
-    name_conflicts.replace_member(enrollment, batch, conflict, subject.member_id)
+    name_conflicts.replace_member(enrollment, batch, conflict)
+    _assign_owner(enrollment, batch, subject, conflict, enrollment.ledger.invite(row.invite_id))
     _append_member_joined_to_journal(
         batch, subject, endpoint, row.method, approval_id=row.approval_id
     )
@@ -309,6 +311,25 @@ def _use_invite_after_approval(
             hint="ask for a new invite and join again",
         )
     batch.append(InviteUsed(row.invite_id, subject.member_id, row.key_hash), subject.host)
+
+
+def _assign_owner(
+    enrollment: EnrollmentState,
+    batch: Batch,
+    subject: issue.CertificateSubject,
+    conflict: name_conflicts.NameConflict | None,
+    invite: InviteRow | None,
+) -> None:
+    parent = enrollment.ledger.get_reusable_invite(invite.parent) if invite else None
+    origin = parent or invite
+    owners.assign_to_joining_host(
+        enrollment.ledger,
+        batch,
+        subject.host,
+        subject.member_id,
+        replaced_id=conflict.member_id if conflict and conflict.active else "",
+        invited=origin.person if origin else "",
+    )
 
 
 def _append_member_joined_to_journal(

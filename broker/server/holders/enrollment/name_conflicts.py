@@ -14,7 +14,6 @@ import msgspec
 from broker.common.errors import AlreadyEnrolledError, ApprovalDeniedError, NameNotAllowedError
 from broker.common.text import replace_unprintable
 from broker.common.units import UnixSeconds
-from broker.server.authority.names import owners
 from broker.server.authority.revocation.record import record_revocation
 from broker.server.engine.core.batch import Batch
 from broker.server.holders.enrollment.state import EnrollmentState
@@ -137,7 +136,7 @@ def require_reuse_approved(
 
 
 def replace_member(
-    enrollment: EnrollmentState, batch: Batch, conflict: NameConflict | None, successor_id: str
+    enrollment: EnrollmentState, batch: Batch, conflict: NameConflict | None
 ) -> None:
     """Revoke the member that a join replaces. Its successor is enrolled in the same batch."""
     if conflict is None or conflict.active is None:
@@ -146,7 +145,6 @@ def replace_member(
     reason = "the host joined again with another key"
     fact = MemberRevoked(replaced.member_id, replaced.host, reason, "rejoined")
     record_revocation(enrollment.ledger, batch, fact, replaced.host)
-    owners.hand_down(enrollment.ledger, batch, replaced.host, replaced.member_id, successor_id)
 
 
 def _format_because_clause(reason: str) -> str:

@@ -18,6 +18,7 @@ from broker.common.clock import boottime_ms
 from broker.common.display.formatting import short_id
 from broker.common.duration import format_duration_floor
 from broker.common.units import DAY_S, UnixSeconds
+from broker.server.authority.names import owners
 from broker.server.authority.names.name_registry import SHARED_CA_LABEL
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -80,6 +81,9 @@ def build_record(
         networks=tuple(dict.fromkeys(map(_parse_network, request.networks))),
         approve=is_strict if request.approve is None else request.approve,
         rejoin=request.rejoin,
+        person=owners.check_invite(
+            enrollment.node, request.host, request.person, facts.ReusableInviteCreated
+        ),
     )
 
 

@@ -45,6 +45,43 @@ def test_revoking_a_member_names_its_invite_until_that_is_revoked(
     assert not certmesh(*ann, "--json", "member", "revoke", "web-1").body["open_invite_id"]
 
 
+@pytest.mark.parametrize("words", [("web-1",), ("web-*", "--uses", "1", "--no-approve")])
+def test_owner_is_listed_and_given_to_the_host(
+    certmesh: Certmesh, real_broker: InProcessBroker, words: tuple[str, ...]
+) -> None:
+    ann = ("--operator", "ann", "--json")
+    created = certmesh(*ann, "invite", "create", *words, "--owner", "Anna").body
+    assert created["person"] == "anna"
+    assert "for anna" in certmesh("invite", "list").out
+    secret = decode_invite(created["invite"]).secret
+    request = make_join_request("web-1", make_csr("web-1"), invite_secret=secret)
+    assert real_broker.ask(Service.GATEWAY, request, JoinAnswer).issued
+    (entry,) = certmesh(*ann, "access", "list").body["access"]
+    assert (entry["name"], entry["person"]) == ("web-1", "anna")
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_ending_access_names_the_persons_open_invite(certmesh: Certmesh) -> None:
+    ann = ("--operator", "ann", "--yes")
+    created = certmesh(*ann, "--json", "invite", "create", "laptop", "--owner", "anna").body
+    advice = f"invite revoke {short_id(created['invite_id'])}"
+    assert advice not in certmesh(*ann, "login", "revoke", "bob").err
+    ended = certmesh(*ann, "login", "revoke", "anna")
+    assert (ended.status, advice in ended.err) == (Exit.ATTENTION, True)
+    assert certmesh(*ann, *advice.split()).status == Exit.OK
+    assert advice not in certmesh(*ann, "login", "revoke", "anna").err
+
+
+@pytest.mark.usefixtures("real_broker")
+def test_invite_is_withdrawn_if_the_node_ignores_its_owner(
+    certmesh: Certmesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.server.authority.names.owners.check_invite", lambda *_: "")
+    refused = certmesh("--operator", "ann", "invite", "create", "laptop", "--owner", "anna")
+    assert (refused.status, refused.out) == (Exit.CONFLICT, "")
+    assert certmesh("--json", "invite", "list").body["invites"][0]["state"] == "revoked"
+
+
 def test_approval_can_be_required(certmesh: Certmesh, real_broker: InProcessBroker) -> None:
     words = ("--operator", "ann", "--json", "invite", "create", "*", "--uses", "1", "--approve")
     secret = decode_invite(certmesh(*words).body["invite"]).secret

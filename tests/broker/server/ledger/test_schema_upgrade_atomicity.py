@@ -29,7 +29,7 @@ from tests.support.ledger.old_schema_versions import (
 
 PRESERVED_TABLES = ("journal", "head", "local", "requests", "presence")
 KILLS = 25
-SCHEMA_DIGEST = "648721e8c3d9ba54"
+SCHEMA_DIGEST = "40a7b26b366a5bf4"
 """The SHA-256 prefix of the current version's schema statements."""
 
 
@@ -198,7 +198,7 @@ def test_schema_changes_require_a_new_version(home: Path) -> None:
     tables = ledger._connection.execute("SELECT sql FROM sqlite_schema ORDER BY name").fetchall()
     ledger.close()
     digest = hashlib.sha256(repr(tables).encode()).hexdigest()
-    assert (CURRENT_VERSION, digest[:16]) == (15, SCHEMA_DIGEST)
+    assert (CURRENT_VERSION, digest[:16]) == (16, SCHEMA_DIGEST)
 
 
 def _corrupt_journal_row(path: Path) -> None:

@@ -319,6 +319,18 @@ def test_host_that_joins_again_still_ends_with_its_owner(office):
     assert list_owners(office["atlas"]) == {}
 
 
+def test_invite_gives_an_owner_but_never_changes_one(office):
+    office.join("laptop", 20, owner=" Bob ")
+    office.join("birch", 21, rejoin=True, owner="carl")
+    office.join("nas", 22, rejoin=True, owner="anna")
+    with pytest.raises(ConflictError):
+        office.join("nas", 23, rejoin=True, owner="bob")
+    with pytest.raises(MalformedMessageError):
+        office.join("pi", 24, owner="../bob")
+    assert list_owners(office["atlas"]) == {"laptop": "bob", "birch": "carl", "nas": "anna"}
+    assert [one.key for one in end_access(office["atlas"], "bob").ended] == ["host:laptop"]
+
+
 def test_service_cannot_be_kept_without_its_host(office):
     with pytest.raises(ConflictError, match="ends with its host"):
         end_access(office["atlas"], "anna", keep=("db@nas",))

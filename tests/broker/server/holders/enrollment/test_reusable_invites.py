@@ -9,6 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from broker.common import errors
+from broker.wire.access import ListOwners, OwnerChange, OwnersView, SetOwner
 from broker.wire.approval import ApprovalView, DecideApproval
 from broker.wire.base import Ack
 from broker.wire.enrollment import (
@@ -22,14 +23,18 @@ from broker.wire.enrollment import (
     RevokeInvite,
     RevokeInviteWithMembers,
 )
-from broker.wire.fact_levels import SSH_LEVEL
+from broker.wire.fact_levels import REPORTERS_LEVEL, SSH_LEVEL
 from broker.wire.failover import ListMergeConflictReviews, MergeConflictListView
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.policy import PolicyPatch, PolicyView, SetPolicy
 from broker.wire.rollover import FinishRollover, RolloverView
 from broker.wire.roster import GetMember, MemberView, RevocationAnswer, RevokeMember
-from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.backup_helpers import (
+    restore_node_from_backup,
+    run_until_restored_node_is_primary,
+    take_backup,
+)
 from tests.support.mesh.failover_helpers import stop_primary_and_await_failover
 from tests.support.mesh.in_process_broker import InProcessBroker, make_csr, make_join_request
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode, install_fake_clock
@@ -293,6 +298,67 @@ def test_invite_and_its_count_survive_a_failover(cluster: Cluster) -> None:
     assert join(cluster["birch"], "web-2").issued
     with pytest.raises(errors.InviteUsedError):
         join(cluster["birch"], "web-3")
+
+
+def list_owners(node: Node) -> dict[str, str]:
+    view = node.ask(Service.CONSOLE, ListOwners(), OwnersView)
+    return {one.name: one.person for one in view.access}
+
+
+def test_approved_host_gets_the_invites_owner_unless_it_replaces_an_owned_one(
+    atlas: InProcessNode,
+) -> None:
+    create(atlas, approve=True, person="anna")
+    for owner in ("anna", "bob"):
+        pending = join(atlas, "web-1")
+        decide(atlas, pending, approve=True)
+        assert poll(atlas, pending).issued
+        assert list_owners(atlas) == {"web-1": owner}
+        atlas.ask(Service.CONSOLE, SetOwner(None, "web-1", "bob", "ann"), OwnerChange)
+
+
+@pytest.mark.long
+def test_invites_owner_survives_a_failover_and_a_merge(cluster: Cluster) -> None:
+    create(cluster["atlas"], person="anna")
+    cluster.settle()
+    for host in ("birch", "cedar"):
+        cluster.partition("atlas", host)
+    create(cluster["atlas"], "db-*", "unreplicated", person="bob")
+    assert join(cluster["atlas"], "web-1").issued
+    cluster.run(30_000, until=lambda: cluster.is_active_primary(cluster["birch"]))
+    cluster.run(3_000)
+    assert join(cluster["birch"], "web-2").issued
+    cluster.cuts.clear()
+    cluster.settle()
+    assert join(cluster.primary(), "db-1", invite_secret="unreplicated").issued
+    assert list_owners(cluster.primary()) == {"web-1": "anna", "web-2": "anna", "db-1": "bob"}
+    assert cluster.primary().broker.ledger.find_corrupt_derived_tables() == ()
+
+
+@pytest.mark.long
+def test_invites_owner_survives_a_restore(mesh: InProcessMesh, atlas: InProcessNode) -> None:
+    create(atlas, person="anna")
+    restored = restore_node_from_backup(
+        mesh, take_backup(atlas.broker), atlas.broker.creation.recovery
+    )
+    run_until_restored_node_is_primary(mesh, restored, 600_000)
+    assert join(restored, "web-1").issued
+    assert list_owners(restored) == {"web-1": "anna"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("host", "uses"), [("web-*", 3), ("laptop", 0)])
+def test_owner_waits_for_a_standby_that_would_ignore_it(
+    cluster: Cluster, host: str, uses: int
+) -> None:
+    cluster.levels["birch"] = REPORTERS_LEVEL
+    cluster.run(2_000)
+    with pytest.raises(errors.ConflictError, match="birch"):
+        create(cluster["atlas"], host, uses=uses, person="anna")
+    assert create(cluster["atlas"], host, uses=uses).state == "open"
+    del cluster.levels["birch"]
+    cluster.run(2_000)
+    assert create(cluster["atlas"], host, "another", uses=uses, person="anna").person == "anna"
 
 
 @pytest.mark.long
