@@ -109,6 +109,8 @@ class ProblemCode(StrEnum):
     """Only a fingerprint can prove whose CA this backup holds, and none was given."""
     BACKUP_LACKS_ACTIVE_CA = "backup.lacks_active_ca"
     """No backup of this node contains the active CA."""
+    BACKUP_LAST_COPY = "backup.last_copy"
+    """Without the standby that is being removed, no other host would have a copy of the CA."""
     BACKUP_OVERDUE = "backup.overdue"
     """The newest backup is older than two backup intervals."""
 
@@ -160,6 +162,8 @@ class ProblemCode(StrEnum):
     """Clients may reach a protected application on another port, without a certificate."""
     CHECK_BYPASSED = "check.bypassed"
     """A site in `check.sites` admits a revoked certificate."""
+    CHECK_CONTAINER_UNKNOWN = "check.container_unknown"
+    """The proxy's container cannot be looked up, so it may not reach the revocation check."""
     CHECK_DISABLED = "check.disabled"
     """A proxy that still uses the revocation check now refuses every request."""
     CHECK_DOWN = "check.down"

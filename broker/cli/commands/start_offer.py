@@ -18,7 +18,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.wire.problems import ProblemCode
 
 QUESTION = "Start the node now?"
-UNEXPECTED_TIMEOUT_S = 30
+UNEXPECTED_TIMEOUT_S = 10
 
 
 def ask(ctx: CLIContext) -> bool:

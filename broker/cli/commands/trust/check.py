@@ -196,14 +196,14 @@ def _require_reachable(ctx: CLIContext, place: proxy_container.ProxyLocation, ad
     if not needs_gateway or (is_wildcard and place.gateway):
         return
     if not place.is_known:
-        if ctx.yes:
-            ctx.screen.print_note(f"this works only if {place.container} uses the host's network")
-            return
-        raise ConflictError(
+        ctx.screen.warn(
+            ProblemCode.CHECK_CONTAINER_UNKNOWN,
             f"cannot tell whether the container {place.container} reaches {address}: "
-            f"{place.obstacle}",
-            hint="start it, and repeat this with sudo; if it uses the host's network, add --yes",
+            f"{place.obstacle}; this configuration refuses every client unless it uses the host's "
+            "network; to find out, start it, and repeat this with sudo",
+            place.container,
         )
+        return
     problem = f"the container {place.container} has its own network, so it cannot reach {address}"
     if not place.gateway:
         raise ConflictError(

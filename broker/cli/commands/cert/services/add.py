@@ -191,7 +191,7 @@ def add(
     config, container = description.fill_in_defaults(ctx, entered, preset)
     if entered.user and config.unit:
         config = description.fill_in_place(config)
-    config = description.finish(config)
+    config = description.finish(config, options)
     change = description.build_change(names, removed, reset_crl_test, share=share)
     change = change._replace(preset=preset, container=container)
     if config.source:

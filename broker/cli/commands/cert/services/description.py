@@ -34,6 +34,7 @@ from broker.wire.hostname import normalize_dns_name
 WAIT_MS_MAX = 300_000
 INTERVAL_MS_MIN, INTERVAL_MS_MAX = 40_000, 86_400_000
 UNITS_MAX = 8
+_WAITS = ("probe_wait", "hook_timeout")
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
 
 
@@ -42,9 +43,9 @@ def set_options(entered: ServiceDescription, options: Mapping[str, Any]) -> Serv
     fields = dict(options)
     reload = fields.pop("reload", () if entered.restart else entered.units)
     restart = fields.pop("restart", entered.units if entered.restart else ())
-    for name in ("probe_wait", "hook_timeout"):
+    for name in _WAITS:
         if name in fields:
-            fields[f"{name}_ms"] = _check_wait(f"--{name.replace('_', '-')}", fields.pop(name))
+            fields[f"{name}_ms"] = _check_wait(name, fields.pop(name))
     if "probe_interval" in fields:
         fields["probe_interval_ms"] = _check_interval(fields.pop("probe_interval"))
     fields["source"] = _choose_source(
@@ -62,10 +63,14 @@ def _choose_source(saved: Source | None, path: str, key: str) -> Source | None:
     return Source(saved.certificate, key) if saved and key else saved
 
 
-def _check_wait(option: str, wait: Duration | None) -> int:
-    if wait is not None and not 0 < wait.ms <= WAIT_MS_MAX:
-        raise click.UsageError(f"{option} must be between 1ms and 5m")
+def _check_wait(name: str, wait: Duration | None) -> int:
+    if wait is not None and wait.ms > WAIT_MS_MAX:
+        raise _make_wait_error(name)
     return wait.ms if wait else 0
+
+
+def _make_wait_error(name: str) -> click.UsageError:
+    return click.UsageError(f"--{name.replace('_', '-')} must be between 1ms and 5m")
 
 
 def _check_interval(interval: Duration | None) -> int:
@@ -132,9 +137,15 @@ def fill_in_place(config: ServiceDescription) -> ServiceDescription:
     return replace(config, place=config.place or f"/etc/ssl/certmesh/{config.label}")
 
 
-def finish(config: ServiceDescription) -> ServiceDescription:
-    """Check the settings against each other, and return them as they are stored."""
+def finish(config: ServiceDescription, options: Mapping[str, Any]) -> ServiceDescription:
+    """Check the settings against each other, and return them as they are stored.
+
+    A wait of 0s in `options` is valid only if a container or a preset has replaced it with its own.
+    """
     certs.check_label(config.label)
+    for name in _WAITS:
+        if options.get(name) == 0 and not getattr(config, f"{name}_ms"):
+            raise _make_wait_error(name)
     _require_companions(config)
     if any(len(word) > TEXT_LENGTH_MAX for word in config.command + config.root_command):
         raise click.UsageError(

@@ -227,7 +227,7 @@ def _merge(saved: ServiceDescription, given: dict[str, Any]) -> ServiceDescripti
 
 
 def _change_node_fields(saved: ServiceDescription, given: dict[str, Any]) -> ServiceDescription:
-    checked = description.finish(_merge(saved, given))
+    checked = description.finish(_merge(saved, given), given)
     return replace(saved, **{field: getattr(checked, field) for field in _NODE_FIELDS.values()})
 
 
@@ -249,7 +249,7 @@ def _change_setup(
             config, command=saved.command, root_command=saved.root_command, run_as=saved.run_as
         )
         config = description.fill_in_root_defaults(config)
-    config = description.finish(config)
+    config = description.finish(config, given)
     if container:
         config = service_container.keep_addresses(config, saved, container)
     return config, container

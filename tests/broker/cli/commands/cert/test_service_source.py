@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from contextlib import nullcontext
 from pathlib import Path
 
 import msgspec
@@ -9,9 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import presets, source
+from broker.cli.commands.cert.services import container, deployment, presets, source
 from broker.cli.commands.cert.services.certs import ServiceFiles
 from broker.common.clock import wall_clock_s
+from broker.common.deploy.containers import Container, State
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MalformedMessageError
 from broker.common.runtime.exit_codes import Exit
@@ -97,7 +99,7 @@ def test_files_of_each_program_are_found(add, ca, home, given, certificate, key,
         ("--from {live} --from-key {live}/fullchain.pem", "private key"),
         ("--from {live} --to {live}", "must not replace"),
         ("--from {live} --to {live}/../../archive/" + NAME, "must not replace"),
-        ("--from {live} --container c --probe 1 --probe-wait 0s", "between 1ms and 5m"),
+        ("--from {live} --probe 1 --probe-wait 0s", "between 1ms and 5m"),
         ("--from {live} --for nginx --hook-timeout 0s", "between 1ms and 5m"),
     ],
 )
@@ -183,6 +185,31 @@ def test_server_that_reads_the_source_is_told_to_read_the_copies(add, live, ngin
     serve(nginx, home / "tls/key.pem")
     done = add("--from", live, "--for", "nginx")
     assert (done.status, "ssl_certificate" in done.out) == (Exit.OK, False)
+
+
+@pytest.mark.parametrize(("preset", "wait_ms"), [("pihole", 30_000), ("proxmox", 60_000)])
+def test_zero_wait_means_the_presets_own(add, monkeypatch, preset, wait_ms):
+    applied = []
+    monkeypatch.setattr(deployment, "apply", lambda _ctx, _files, config, _: applied.append(config))
+    add("--for", preset, "--user", "root", "--probe-wait", "0s", "--", "true")
+    assert [config.probe_wait_ms for config in applied] == [wait_ms]
+
+
+def test_zero_waits_mean_those_of_a_restarted_container(add, monkeypatch):
+    applied, found = [], ("/usr/bin/docker", Container("web", "/web", State("running")))
+    monkeypatch.setattr(deployment, "apply", lambda _ctx, _files, config, _: applied.append(config))
+    monkeypatch.setattr(
+        container, "run_as_root_if_started_as_root", lambda: nullcontext(enter_result=True)
+    )
+    monkeypatch.setattr(container.container_lookup, "find", lambda *_: found)
+    monkeypatch.setattr(container, "_require_restartable", lambda *_: None)
+    monkeypatch.setattr(container, "_read_description", lambda *_: None)
+    monkeypatch.setattr(container, "_locate_probe", lambda _, url: url)
+    words = ("--container", "web", "--user", "0", "--probe", "1")
+    add(*words, "--probe-wait", "0s", "--hook-timeout", "0s")
+    (config,) = applied
+    assert config.probe_wait_ms == config.hook_timeout_ms == container.RESTART_WAIT.ms
+    assert add(*words, "--hook-timeout", "0s", "--", "true").status == Exit.USAGE
 
 
 def test_another_site_that_reads_the_source_is_no_fault(add, live, nginx, home):

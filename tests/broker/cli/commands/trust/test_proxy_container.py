@@ -94,14 +94,32 @@ def test_check_is_opened_to_containers_only_by_the_advised_command(
 @pytest.mark.usefixtures("service")
 @pytest.mark.parametrize(
     "container",
-    [make(gateway=ROUTER), make(gateway=""), make(status="exited"), make("container:gone"), None],
+    [make(gateway=ROUTER), make(gateway=""), make(status="exited")],
 )
 def test_no_address_is_guessed(certmesh, existing, container):
-    existing.clear()
-    existing.update({"caddy": container} if container else {})
+    existing["caddy"] = container
     done = certmesh(*CHECK)
     assert (done.status, done.out) == (Exit.CONFLICT, "")
     assert BRIDGE not in done.err
+
+
+@pytest.mark.usefixtures("service")
+@pytest.mark.parametrize("cause", ["removed", "network removed", "engine stopped", "not root"])
+def test_failed_lookup_prints_the_configuration_with_a_warning(
+    certmesh, existing, monkeypatch, cause
+):
+    if cause == "removed":
+        existing.clear()
+    elif cause == "network removed":
+        existing["caddy"] = make("container:gone")
+    elif cause == "engine stopped":
+        monkeypatch.setattr(containers, "is_engine_stopped", lambda _: True)
+    else:
+        unprivileged = nullcontext(enter_result=False)
+        monkeypatch.setattr(proxy_container, "run_as_root_if_started_as_root", lambda: unprivileged)
+    done = certmesh(*CHECK, "--json")
+    assert (done.status, "auth 127.0.0.1:7649" in done.body["configuration"]) == (Exit.OK, True)
+    assert "check.container_unknown" in [one["code"] for one in done.body["problems"]]
 
 
 @pytest.mark.usefixtures("service")
