@@ -22,7 +22,8 @@ class StandbyListEntry(Body, frozen=True):
     address) or `unready` (see `reason` and `hint`). `lag` is in journal rows, or null if unknown.
     `rank` is its position in the failover order, starting at 0. `missed_by` lists online members
     that cannot reach it, and `gaps` what would be lost if it took over. `rules` is null for the
-    answering node itself, and for one that has not reported them.
+    answering node itself, and for one that has not reported them. `often_off` is its setting
+    `health.often_off`.
     """
 
     host: Host
@@ -40,6 +41,7 @@ class StandbyListEntry(Body, frozen=True):
     missed_by: tuple[Host, ...] = ()
     gaps: tuple[FailoverGap, ...] = ()
     rules: TakeoverRules | None = None
+    often_off: bool = False
 
 
 Drill = Literal["primary-loss", "expiry", "restore"]

@@ -4,6 +4,7 @@ Exit status: 5 if the local CA key is locked; 8 if --wait times out; 9 if this n
 primary, the request conflicts with another node's role, or failover is blocked.
 """
 
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -22,6 +23,7 @@ from broker.common.errors import ConflictError, MeshError, NotPrimaryError
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.loading import load_layers
 from broker.common.settings.shared import FEATURES
+from broker.wire.backup_copies import GetBackupCopies
 from broker.wire.failover import (
     ListStandbys,
     NominateStandby,
@@ -206,8 +208,10 @@ class _StandbyNominationWatcher:
 @pass_session
 def remove(ctx: CLIContext, *, host: str) -> int:
     """Remove a standby or cancel its nomination."""
-    ctx.confirm(f"Remove {host} as a standby?")
     api = ctx.create_api_client()
+    with suppress(MeshError):  # the removal itself reports what is wrong
+        _warn_if_last_copy(ctx, api, host)
+    ctx.confirm(f"Remove {host} as a standby?")
     removed = ctx.unless_done(lambda: api.call(RemoveStandby(host)))
     negation = "no longer" if removed is not None else "not"
     _print_message_or_json(
@@ -222,6 +226,26 @@ def remove(ctx: CLIContext, *, host: str) -> int:
             f"if it received the CA key, it may still have a copy; to report a theft: {command}"
         )
     return Exit.OK
+
+
+def _warn_if_last_copy(ctx: CLIContext, api: APIClient, host: str) -> None:
+    """Warn if no host but the primary would have the CA's records without this standby."""
+    standbys = [entry for entry in api.call(ListStandbys()).lines if entry.role == "standby"]
+    if [entry.host for entry in standbys] != [host]:
+        return
+    copies = api.call(GetBackupCopies()).copies
+    has_keeper = any(holder.is_keeper for holder in copies.holders)
+    often_off = standbys[0].often_off  # such a host is a keeper only if it is named
+    is_passed_over = copies.mode == "auto" and often_off and not has_keeper
+    if copies.mode != "off" and not is_passed_over:
+        return
+    choice = host if often_off else "auto"
+    ctx.screen.warn(
+        ProblemCode.BACKUP_LAST_COPY,
+        f"{host} is the last standby, and no host would keep a copy of the CA's backup; to have "
+        f"one kept, run this afterward: {ctx.format_command(f'backup copies {choice}')}",
+        host,
+    )
 
 
 @standby.command()

@@ -2,19 +2,18 @@
 
 The recovery kit and a keeper's disk yield the CA, so the automatic choice changes rarely. It is not
 journaled, which older standbys could not read. A new primary prefers the hosts that have a copy.
+A former key holder is as suitable as any host, because no key but the kit's opens a backup.
 """
 
-from broker.common.units import DAY_S, HOUR_S, Millis, UnixSeconds
+from collections.abc import Iterable
+from functools import partial
+
+from broker.common.units import Millis, UnixSeconds
 from broker.server.cluster.backup.state import BackupState, Uptime
-from broker.server.cluster.replication import key_custody
 from broker.server.engine.node.state import NodeState
-from broker.server.engine.peers import host_services, presence
+from broker.server.engine.peers import entrusted_hosts, held_copies, host_services, presence
 from broker.server.ledger.rows import MemberRow
 from broker.wire.backup_copies import KEEPERS_MAX
-
-ABSENCE_S_MAX = 6 * HOUR_S
-"""A keeper that is off for longer gives way to a host that has been on for `PROVEN_UPTIME_S`."""
-PROVEN_UPTIME_S = DAY_S
 
 
 def find_obstacle(node: NodeState, member: MemberRow) -> str:
@@ -28,8 +27,6 @@ def find_obstacle(node: NodeState, member: MemberRow) -> str:
         return "runs from a timer"
     if beat is not None and beat.copies is None:
         return "runs an older certmesh release"
-    if key_custody.has_trusted_key(node.ledger, member):
-        return "has had the CA key since the last rollover"
     return ""
 
 
@@ -54,24 +51,49 @@ def choose(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> tuple[str,
     current = [member.member_id for member in list_current(backups)]
     if backups.ledger.get_backup_copies_setting().mode != "auto":
         return tuple(current)
-    chosen = [key for key in current if not node.deployments.get_host(key).often_off]
-    absent = [key for key in chosen if _is_long_absent(node, key, now)]
+    role = entrusted_hosts.Role(
+        limit=KEEPERS_MAX,
+        incumbents=[key for key in current if not node.deployments.get_host(key).often_off],
+        online_since={key: up.since for key, up in copies.uptimes.items()},
+        rank=partial(_rank, node),
+        is_supplied=partial(_has_newest_copy, backups),
+    )
+    unowned = _choose_unowned(backups, role, now_ms, now)
+    return tuple(entrusted_hosts.add_owned_if_needed(node, role, unowned, now))
+
+
+def _choose_unowned(
+    backups: BackupState, role: entrusted_hosts.Role, now_ms: Millis, now: UnixSeconds
+) -> list[str]:
+    node, copies = backups.node, backups.copies
+    chosen = [key for key in role.incumbents if not entrusted_hosts.is_owned(node, key)]
+    absent = [key for key in chosen if entrusted_hosts.is_long_absent(node, key, now)]
     if len(chosen) == KEEPERS_MAX and not absent:
-        return tuple(chosen)
+        return chosen
+    timeout_s = presence.compute_heartbeat_timeout_s(node)
     candidates = set(node.presence.copy_holder_ids)
     has_heard_all = len(copies.uptimes) + 1 >= node.get_roster_summary().members
     if node.term == 1 or has_heard_all or now_ms - copies.serving_since_ms >= timeout_s * 1000:
         candidates |= copies.uptimes.keys()
     if len(chosen) == KEEPERS_MAX:
-        proven = {key for key, up in copies.uptimes.items() if now - up.since >= PROVEN_UPTIME_S}
+        proven = {
+            key for key, up in copies.uptimes.items() if entrusted_hosts.is_proven(up.since, now)
+        }
         candidates &= proven
-    ranked = _rank(node, candidates - set(chosen))
+    ranked = _rank(
+        node, (key for key in candidates - set(chosen) if not entrusted_hosts.is_owned(node, key))
+    )
     if ranked and len(chosen) == KEEPERS_MAX:
         chosen.remove(absent[0])
-    return (*chosen, *ranked)[:KEEPERS_MAX]
+    return [*chosen, *ranked][:KEEPERS_MAX]
 
 
-def _rank(node: NodeState, member_ids: set[str]) -> list[str]:
+def _has_newest_copy(backups: BackupState, member_id: str) -> bool:
+    offered, report = backups.copies.saved.offered, held_copies.get_report(backups.node, member_id)
+    return offered is not None and any(one.digest == offered.digest for one in report.held)
+
+
+def _rank(node: NodeState, member_ids: Iterable[str]) -> list[str]:
     """Return the suitable members: those with a copy first, then servers, then the oldest."""
     usually_on = tuple(key for key in member_ids if not node.deployments.get_host(key).often_off)
     members = sorted(
@@ -89,8 +111,3 @@ def _rank(node: NodeState, member_ids: set[str]) -> list[str]:
 def _list_eligible(node: NodeState, member_ids: tuple[str, ...]) -> list[MemberRow]:
     members = map(node.ledger.member, member_ids)
     return [member for member in members if member and not find_obstacle(node, member)]
-
-
-def _is_long_absent(node: NodeState, member_id: str, now: UnixSeconds) -> bool:
-    beat = node.presence.get(member_id)
-    return beat is None or now - beat.seen_at > ABSENCE_S_MAX

@@ -12,7 +12,7 @@ from broker.server.cluster.backup.state import BackupState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.node.state import NodeState
-from broker.server.engine.peers import former_primaries, held_copies, peer_auth
+from broker.server.engine.peers import former_primaries, held_copies, peer_auth, presence
 from broker.server.ledger.rows import MemberRow
 from broker.wire.backup_copies import CopyOffer, CopyReport, HeldCopy
 from broker.wire.roster import AuthenticatedPeer
@@ -27,7 +27,9 @@ def answer_report(
         return None
     current = keepers.list_current(backups)
     if all(keeper.member_id != member.member_id for keeper in current):
-        unneeded = tuple(one.digest for one in report.held if _is_unneeded(backups, one, current))
+        unneeded = tuple(
+            one.digest for one in report.held if _is_unneeded(backups, one, current, now)
+        )
         return CopyOffer(supersedes=unneeded) if unneeded else None
     offered = fresh_copy.get_offered(backups)
     if offered is None:
@@ -77,13 +79,24 @@ def _was_merged(node: NodeState, copy: HeldCopy) -> bool:
     )
 
 
-def _is_unneeded(backups: BackupState, copy: HeldCopy, current: list[MemberRow]) -> bool:
+def _is_online(node: NodeState, member: MemberRow, now: UnixSeconds) -> bool:
+    beat = node.presence.get(member.member_id)
+    return beat is not None and not presence.is_unconfirmed(
+        node, member.member_id, beat.seen_at, now
+    )
+
+
+def _is_unneeded(
+    backups: BackupState, copy: HeldCopy, current: list[MemberRow], now: UnixSeconds
+) -> bool:
     """Return whether a host that is not a keeper should delete this copy."""
     node, setting = backups.node, backups.ledger.get_backup_copies_setting()
     if setting.mode == "off":
         # A restore can bring back an `off` that is older than the copy.
         return held_copies.is_in_journal(node, copy) or copy.term < setting.term
+    # An offline keeper's report may describe a disk that is gone.
+    is_confirmed = any(_is_online(node, keeper, now) for keeper in current)
     reports = [held_copies.get_report(node, keeper.member_id) for keeper in current]
-    return bool(reports) and all(
+    return is_confirmed and all(
         any(_contains(node, theirs, copy) for theirs in report.held) for report in reports
     )

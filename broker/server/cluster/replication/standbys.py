@@ -287,6 +287,7 @@ def _build_key_holder_list_entry(
         else (),
         gaps=replication.find_gaps(host, now_ms) if line_state in {"ready", "locked"} else (),
         rules=report.rules if report else None,
+        often_off=replication.node.deployments.get_host(member_id).often_off,
     )
 
 
@@ -343,6 +344,7 @@ def _build_local_entry(
         rank=rank,
         last_heard_at=None,
         reason=reason or unreachable,
+        often_off=node.settings.health.often_off,
         hint=_make_unreachable_standby_hint(replication, node.host, unreachable)
         if unreachable
         else "",

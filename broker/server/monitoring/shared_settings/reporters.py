@@ -6,6 +6,7 @@ the secrets that a host knew. Each new reporter is one more such host, so the ch
 
 import hmac
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from urllib.parse import urlsplit
 
@@ -16,12 +17,12 @@ from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.settings.notify_targets import OPTION_KEYS
 from broker.common.settings.validation import is_loopback
 from broker.common.units import Millis, UnixSeconds
-from broker.server.cluster.backup.keepers import ABSENCE_S_MAX, PROVEN_UPTIME_S
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node import endpoints
 from broker.server.engine.peers import (
+    entrusted_hosts,
     held_copies,
     host_services,
     presence,
@@ -145,17 +146,42 @@ def _choose(sharing: SharingState, now: UnixSeconds) -> Assignment:
     """Return the reporters as they should be. It changes nothing."""
     if _find_obstacle(sharing):
         return {}
-    chosen = _rank(sharing, sharing.ledger.list_reporters())[: wire.REPORTERS_MAX]
+    incumbents = _rank(sharing, sharing.ledger.list_reporters())
+    may_add = not sharing.ledger.list_nominated_standbys()
+    role = entrusted_hosts.Role(
+        limit=wire.REPORTERS_MAX,
+        incumbents=[member.member_id for member in incumbents],
+        online_since={key: candidate.since for key, candidate in sharing.candidates.items()},
+        rank=lambda keys: [one.member_id for one in _rank(sharing, keys)] if may_add else [],
+        is_supplied=partial(_has_current_targets, sharing),
+    )
+    unowned = [
+        one for one in incumbents if not entrusted_hosts.is_owned(sharing.node, one.member_id)
+    ]
+    unowned = unowned[: wire.REPORTERS_MAX]
+    if may_add:
+        unowned = _improve(sharing, unowned, now)
+    chosen = entrusted_hosts.add_owned_if_needed(
+        sharing.node, role, [member.member_id for member in unowned], now
+    )
+    members = filter(None, map(sharing.ledger.member, chosen))
+    return {member.member_id: _list_usable(sharing, member) for member in members}
+
+
+def _improve(sharing: SharingState, chosen: list[MemberRow], now: UnixSeconds) -> list[MemberRow]:
+    """Fill the vacancies with hosts that have no owner, or else replace a weak reporter."""
     weak = [member for member in chosen if _is_weak(sharing, member, now)]
-    is_open = bool(weak) or len(chosen) < wire.REPORTERS_MAX
-    if is_open and not sharing.ledger.list_nominated_standbys():
-        able = (key for key, candidate in sharing.candidates.items() if candidate.is_able)
-        others = set(islice(able, CANDIDATES_MAX)) - {member.member_id for member in chosen}
-        if len(chosen) < wire.REPORTERS_MAX:
-            chosen = [*chosen, *_rank(sharing, others)][: wire.REPORTERS_MAX]
-        else:
-            chosen = _replace_weakest(sharing, chosen, weak, others, now)
-    return {member.member_id: _list_usable(sharing, member) for member in chosen}
+    if len(chosen) == wire.REPORTERS_MAX and not weak:
+        return chosen
+    able = (
+        key
+        for key, candidate in sharing.candidates.items()
+        if candidate.is_able and not entrusted_hosts.is_owned(sharing.node, key)
+    )
+    others = set(islice(able, CANDIDATES_MAX)) - {member.member_id for member in chosen}
+    if len(chosen) < wire.REPORTERS_MAX:
+        return [*chosen, *_rank(sharing, others)][: wire.REPORTERS_MAX]
+    return _replace_weakest(sharing, chosen, weak, others, now)
 
 
 def _replace_weakest(
@@ -166,7 +192,9 @@ def _replace_weakest(
     now: UnixSeconds,
 ) -> list[MemberRow]:
     """Prefer a host that has been on for a day to an absent one, and a server to any other."""
-    proven = (key for key in others if now - sharing.candidates[key].since >= PROVEN_UPTIME_S)
+    proven = (
+        key for key in others if entrusted_hosts.is_proven(sharing.candidates[key].since, now)
+    )
     best = next(iter(_rank(sharing, proven)), None)
     weakest = max(weak, key=lambda member: _is_long_absent(sharing, member, now))
     if best and (_is_long_absent(sharing, weakest, now) or _has_duties(sharing, best)):
@@ -195,8 +223,14 @@ def _has_duties(sharing: SharingState, member: MemberRow) -> bool:
 
 
 def _is_long_absent(sharing: SharingState, member: MemberRow, now: UnixSeconds) -> bool:
-    beat = sharing.node.presence.get(member.member_id)
-    return beat is None or now - beat.seen_at > ABSENCE_S_MAX
+    return entrusted_hosts.is_long_absent(sharing.node, member.member_id, now)
+
+
+def _has_current_targets(sharing: SharingState, member_id: str) -> bool:
+    member, seen = sharing.ledger.member(member_id), sharing.candidates.get(member_id)
+    if member is None or seen is None or not seen.digest:
+        return False
+    return seen.digest == _build_offer(sharing, _list_usable(sharing, member)).digest
 
 
 def _build_offer(sharing: SharingState, kinds: Iterable[str]) -> wire.TargetOffer:

@@ -21,7 +21,9 @@ from broker.common.errors import (
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.paths import Paths
 from broker.common.units import UnixSeconds
+from broker.wire.backup_copies import BackupCopiesView, GetBackupCopies
 from broker.wire.base import Ack
+from broker.wire.deployments import HostReport
 from broker.wire.events import RosterSyncRequested
 from broker.wire.facts import MergeConflict
 from broker.wire.failover import (
@@ -31,7 +33,7 @@ from broker.wire.failover import (
     StepDownAnswer,
 )
 from broker.wire.failover_probes import DiscoveredMDNSService, PeerProbeResult, PeersView
-from broker.wire.ids import Role
+from broker.wire.ids import Role, Service
 from broker.wire.node import TakeoverOutlook
 from broker.wire.problems import HealthProblem, ProblemCode
 from broker.wire.signed_statements import KeyHolderRoleReport
@@ -341,6 +343,37 @@ def test_standby_remove_requires_yes_and_warns_about_key_copy(
 
 
 @pytest.mark.parametrize(
+    ("mode", "often_off", "advice"),
+    [("off", False, "auto"), ("auto", True, "nas"), ("auto", False, "")],
+)
+def test_remove_warns_before_it_ends_the_last_copy(
+    real_mesh: InProcessMesh,
+    certmesh: Certmesh,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    mode: str,
+    often_off: bool,
+    advice: str,
+) -> None:
+    deployments = type(real_mesh["atlas"].broker.subsystems.node.deployments)
+    monkeypatch.setattr(deployments, "get_host", lambda *_: HostReport(often_off=often_off))
+    real_mesh.nominate_standby("nas")
+    assert certmesh("backup", "copies", mode, "--yes").status == Exit.OK
+    unasked = certmesh("standby", "remove", "nas")
+    assert (f"backup copies {advice}" in unasked.err) == bool(advice)
+    removed = certmesh("standby", "remove", "nas", "--yes", "--json").body
+    assert ("backup.last_copy" in [one["code"] for one in removed.get("problems", ())]) == bool(
+        advice
+    )
+    real_mesh.run(10_000, until=lambda: real_mesh["nas"].role == "member")
+    if advice:
+        assert certmesh("backup", "copies", advice, "--yes").status == Exit.OK
+    real_mesh.run(4_000)
+    copies = real_mesh["atlas"].ask(Service.CONSOLE, GetBackupCopies(), BackupCopiesView).copies
+    assert [holder.host for holder in copies.holders if holder.is_keeper] == ["nas"]
+
+
+@pytest.mark.parametrize(
     "args", [("remove", "nas"), ("step-down",), ("promote", "--force")], ids=lambda args: args[0]
 )
 def test_role_change_prompt_defaults_to_no(
@@ -351,7 +384,7 @@ def test_role_change_prompt_defaults_to_no(
     )
     assert status == Exit.FAILED
     assert b"nothing was changed" in shown
-    assert console.asked == []
+    assert {request.method for request in console.asked} <= {"GET"}
 
 
 def test_forced_promote_dry_run_needs_no_confirmation(

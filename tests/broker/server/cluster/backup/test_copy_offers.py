@@ -11,10 +11,12 @@ from msgspec.structs import replace
 from broker.common import errors
 from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display import backup_copies
-from broker.server.cluster.backup import fresh_copy, keepers, offers
+from broker.server.cluster.backup import fresh_copy, offers
 from broker.server.cluster.backup.copy_budget import Urgency
 from broker.server.cluster.backup.file import WORKDIR_PREFIX
+from broker.server.engine.peers import entrusted_hosts
 from broker.server.subcommands.destroy import destroy_mesh
+from broker.wire.access import SetOwner
 from broker.wire.authority import LockAuthority, UnlockAuthority
 from broker.wire.backup import DestroyParams
 from broker.wire.backup_copies import CopyReport, GetBackupCopies, SetBackupCopies
@@ -195,11 +197,11 @@ def test_changed_ssh_rules_reach_the_copy_but_a_restart_does_not(mesh):
 
 
 def test_long_absent_keeper_gives_way_to_a_host_that_stays_on(mesh, monkeypatch):
-    monkeypatch.setattr(keepers, "ABSENCE_S_MAX", 5)
+    monkeypatch.setattr(entrusted_hosts, "ABSENCE_S_MAX", 5)
     mesh["birch"].down = True
     mesh.run(10_000)
     assert not mesh.disks["dune"]
-    monkeypatch.setattr(keepers, "PROVEN_UPTIME_S", 10)
+    monkeypatch.setattr(entrusted_hosts, "PROVEN_UPTIME_S", 10)
     mesh.run(4_000)
     mesh["birch"].down = False
     mesh.run(4_000)
@@ -234,9 +236,69 @@ def test_former_keeper_deletes_only_after_its_replacement_has_a_copy(mesh):
     assert not list(mesh["atlas"].broker.paths.data.rglob("*.cmbackup"))
 
 
+def set_owners(mesh, *hosts):
+    for host in hosts:
+        send(mesh.primary().broker, SetOwner(None, host, "anna", "ann"))
+
+
+def list_keepers(mesh):
+    return {holder.host for holder in mesh.view().holders if holder.is_keeper}
+
+
+def test_owned_keeper_gives_way_once_another_host_has_a_copy(mesh):
+    mesh.failures["dune"] = "the disk is full"
+    set_owners(mesh, "birch", "cedar")
+    mesh.run(20_000)
+    assert list_keepers(mesh) == {"birch", "dune"}
+    assert next(one for one in mesh.view().holders if one.host == "birch").is_current
+    mesh.failures.clear()
+    mesh.wait_for_copies()
+    mesh.run(4_000)
+    assert mesh.list_holders() == {"dune"}
+
+
+def test_one_owned_host_keeps_copies_if_there_is_no_other_or_it_is_named(mesh):
+    mesh.set_copies("off")
+    mesh.run(4_000)
+    set_owners(mesh, "birch", "cedar", "dune")
+    mesh.set_copies("auto")
+    mesh.wait_for_copies()
+    assert mesh.list_holders() == {"birch"}
+    mesh.set_copies("hosts", "cedar", "dune")
+    mesh.wait_for_copies()
+    assert mesh.list_holders() == {"cedar", "dune"}
+
+
+def test_former_standby_keeps_copies_again(mesh):
+    for host in ("cedar", "dune"):
+        send(mesh["atlas"].broker, RevokeMember(host, "", "ann"))
+        mesh[host].down = True
+    mesh.nominate_standby("birch")
+    mesh.run(4_000)
+    assert not list_keepers(mesh)
+    send(mesh["atlas"].broker, RemoveStandby("birch", "ann"))
+    add_device(mesh)
+    copy = mesh.wait_for_copies()
+    assert list_keepers(mesh) == {"birch"}
+    assert guest_helpers.get_guest(rebuild(mesh, copy.path), "phone")
+
+
+def test_former_keeper_deletes_nothing_while_every_keeper_is_off(mesh):
+    mesh["birch"].down = True
+    mesh.set_copies("hosts", "cedar")
+    mesh.wait_for_copies()
+    mesh["cedar"].down = True
+    mesh.clock.advance(600_000)
+    mesh["birch"].down = False
+    mesh.run(10_000)
+    assert mesh.disks["birch"]
+    mesh["cedar"].down = False
+    mesh.run(10_000)
+    assert mesh.list_holders() == {"cedar"}
+
+
 def test_unsuitable_hosts_are_refused(mesh):
     mesh.nominate_standby("dune")
-    send(mesh["atlas"].broker, RemoveStandby("dune", "ann"))
     mesh.timers["birch"] = 3600
     mesh.levels["cedar"] = ROOT_KEY_LEVEL
     mesh.run(4_000)

@@ -8,7 +8,8 @@ from msgspec.structs import replace
 
 from broker.common.clock import wall_clock_s
 from broker.common.settings.sections import HealthSettings, NotifySettings
-from broker.server.cluster.backup.keepers import ABSENCE_S_MAX, PROVEN_UPTIME_S
+from broker.server.engine.peers.entrusted_hosts import ABSENCE_S_MAX, PROVEN_UPTIME_S
+from broker.wire.access import SetOwner
 from broker.wire.authority import LockAuthority
 from broker.wire.fact_levels import OWNERS_LEVEL
 from broker.wire.failover import RemoveStandby
@@ -264,6 +265,74 @@ def test_reporter_that_becomes_often_off_is_replaced_and_stays_on_record(site: S
     assert site.revoke("cedar") == KnownAlertSecrets(("ntfy", "webhook"))
     site.run(3_000)
     assert site.list_holders() == {"dune"}
+
+
+def set_owners(site: Site, *hosts: str) -> None:
+    for host in hosts:
+        send(site.primary().broker, SetOwner(None, host, "anna", "ann"))
+
+
+def test_reporters_that_get_an_owner_erase_the_secret_after_another_has_it(site: Site) -> None:
+    set_owners(site, "birch", "cedar")
+    for _ in range(12):
+        site.run(1_000)
+        assert site.list_holders()
+    assert site.list_holders() == {"dune"}
+    assert site.revoke("birch") == KnownAlertSecrets(("webhook",))
+
+
+def test_one_owned_reporter_stays_while_no_other_host_has_the_secret(site: Site) -> None:
+    site["dune"].down = True
+    set_owners(site, "birch", "cedar")
+    site.run(6_000)
+    assert site.list_holders() == {"birch"}
+
+
+def test_host_invited_for_a_person_reports_only_if_no_other_can(site: Site) -> None:
+    site.revoke("birch")
+    site.revoke("cedar")
+    for number, host in enumerate(("laptop", "tablet"), start=20):
+        site.join(host, number, owner="anna")
+    site.run(6_000)
+    assert site.list_holders() == {"dune"}
+    assert site.revoke("tablet") == KnownAlertSecrets()
+    site.revoke("dune")
+    site.wait(120)
+    assert site.list_holders() == {"laptop"}
+
+
+def test_owned_host_is_not_chosen_for_calling_first(
+    upgraded: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "broker.server.engine.peers.presence.compute_heartbeat_timeout_s", lambda _: 60
+    )
+    set_owners(upgraded, "birch", "cedar")
+    upgraded.share(WEBHOOK)
+    upgraded["dune"].down = True
+    upgraded["atlas"].broker.subsystems.sharing.candidates.clear()
+    upgraded.set_mode("auto")
+    assert not upgraded.list_holders()
+    upgraded["dune"].down = False
+    upgraded.run(6_000)
+    assert upgraded.list_holders() == {"dune"}
+
+
+def test_owned_host_stands_in_for_absent_reporters_after_a_day(site: Site) -> None:
+    set_owners(site, "dune")
+    site["birch"].down = site["cedar"].down = True
+    site.clock.advance((ABSENCE_S_MAX + 60) * 1000)
+    site.run(6_000)
+    assert "dune" not in site.list_holders()
+    candidates, dune = site["atlas"].broker.subsystems.sharing.candidates, site["dune"].peer
+    candidates[dune.member_id] = candidates[dune.member_id]._replace(
+        since=wall_clock_s() - PROVEN_UPTIME_S
+    )
+    site.run(6_000)
+    assert "dune" in site.list_holders()
+    site["birch"].down = site["cedar"].down = False
+    site.run(12_000)
+    assert site.list_holders() == {"birch", "cedar"}
 
 
 def test_absent_reporter_gives_way_only_to_a_host_that_has_been_on_for_a_day(site: Site) -> None:
