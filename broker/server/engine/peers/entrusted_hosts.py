@@ -29,7 +29,7 @@ class Role(NamedTuple):
 
     limit: int
     incumbents: Sequence[str]
-    online_since: Mapping[str, UnixSeconds]
+    online_since: Mapping[str, int]
     rank: Callable[[Iterable[str]], list[str]]
     is_supplied: Callable[[str], bool]
 
@@ -43,7 +43,7 @@ def is_long_absent(node: NodeState, member_id: str, now: UnixSeconds) -> bool:
     return beat is None or now - beat.seen_at > ABSENCE_S_MAX
 
 
-def is_proven(online_since: UnixSeconds, now: UnixSeconds) -> bool:
+def is_proven(online_since: int, now: UnixSeconds) -> bool:
     return now - online_since >= PROVEN_UPTIME_S
 
 
