@@ -28,6 +28,7 @@ ONE_SHOT_COMMANDS = {
 
 The names are a stable interface. `restore` is separate because it also takes a file.
 """
+REHEARSAL_COMMANDS = frozenset({"destroy", "verify"})
 RESTORE_ARGC = 3  # restore SETTINGS FILE
 
 
@@ -38,9 +39,10 @@ def main(argv: list[str]) -> int:
         return run_process(partial(restore, file=Path(argv[2])), [argv[1], FOREGROUND])
     if argv and argv[0] in ONE_SHOT_COMMANDS:
         command = resolve_name(f"broker.server.subcommands.{ONE_SHOT_COMMANDS[argv[0]]}")
-        return run_process(command, [*argv[1:], FOREGROUND])
+        is_harmless = argv[0] in REHEARSAL_COMMANDS
+        return run_process(command, [*argv[1:], FOREGROUND], runs_in_rehearsal=is_harmless)
     privileges = RequiredPrivileges(listens=("workers",), path_settings=("backup.directory",))
-    return run_process(run_broker_until_stopped, argv, privileges)
+    return run_process(run_broker_until_stopped, argv, privileges, runs_in_rehearsal=True)
 
 
 if __name__ == "__main__":

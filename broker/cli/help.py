@@ -112,7 +112,10 @@ EXAMPLES: Mapping[str, Sequence[str]] = {
     "standby promote": ("standby promote --dry-run",),
     "backup copies": ("backup copies", "backup copies auto", "backup copies nas pi"),
     "backup create": ("backup create",),
-    "backup restore": ("backup restore BACKUP_FILE --kit-file recovery-kit.txt",),
+    "backup restore": (
+        "backup restore BACKUP_FILE --kit-file recovery-kit.txt",
+        "backup restore BACKUP_FILE --kit-file recovery-kit.txt --rehearse",
+    ),
     "ca export": ("ca export -o root.pem", "ca export -o root.mobileconfig"),
     "ca reissue": ("ca reissue --domain lan", "ca reissue --no-critical-constraints"),
     "ca policy set": ("ca policy set leaf_lifetime=60d",),

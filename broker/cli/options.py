@@ -21,6 +21,7 @@ from broker.cli.terminal.exit_status import print_error_and_get_exit_status
 from broker.cli.terminal.progress import QUIET
 from broker.common.duration import Duration
 from broker.common.errors import MeshError
+from broker.common.rehearsal import is_marked
 
 if TYPE_CHECKING:
     from broker.common.runtime.paths import Paths
@@ -185,6 +186,15 @@ def _run_timer_member(paths: "Paths") -> None:
     timer.start_until_command_exits(paths)
 
 
+def _apply_rehearsal_rules(cli: CLIContext, command: str, *, creates_node: bool) -> None:
+    if creates_node or is_marked(cli.home):
+        from broker.cli.node import rehearsal  # noqa: PLC0415 (rarely needed)
+
+        rehearsal.require_allowed(cli, command)
+        if creates_node:
+            rehearsal.remove_leftovers(cli)
+
+
 class CommandWithGlobalOptions(click.Command):
     """A command that also accepts the global options.
 
@@ -238,7 +248,10 @@ class CommandWithGlobalOptions(click.Command):
 
             cli.screen.warn(ProblemCode.OPTION_REPEATED, text, option)
         try:
-            if self.name in {"init", "join", "restore"} and not ctx.params.get("dry_run"):
+            creates_node = self.name in {"init", "join", "restore"} and not ctx.params.get(
+                "dry_run"
+            )
+            if creates_node:
                 privileges.recreate_home_of_service_account(cli.home)
             with (
                 privileges.switch_to_home_owner_temporarily(cli.cache_home_dir_and_operator_name())
@@ -246,6 +259,7 @@ class CommandWithGlobalOptions(click.Command):
                 else nullcontext()
             ):
                 try:
+                    _apply_rehearsal_rules(cli, get_command_words(ctx), creates_node=creates_node)
                     return super().invoke(ctx)
                 finally:
                     cli.screen.print_held_json()

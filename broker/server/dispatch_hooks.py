@@ -9,6 +9,7 @@ from broker.server import handlers
 from broker.server.authority.signing.bundle import sign_bundle_if_changed
 from broker.server.cluster.audit.denied_requests import record_denied_request
 from broker.server.cluster.audit.trail import copy_journal_entry_to_process_log
+from broker.server.cluster.backup import rehearsal
 from broker.server.cluster.replication import forwarding
 from broker.server.cluster.replication.long_poll import send_new_entries_to_long_polls
 from broker.server.engine.core.batch import Batch
@@ -47,6 +48,8 @@ def build_dispatcher(
         batch: Batch, caller: Caller, request: Request, handler: RequestHandler
     ) -> Request:
         request = authorize_request(processes, batch, caller, request, handler, service_users)
+        if subsystems.core.paths.is_rehearsal:
+            rehearsal.require_harmless(caller, handler)
         if require_served is not None:
             require_served(caller, request)
         forwarding.reject_if_applied(subsystems.replication, caller, handler)

@@ -21,10 +21,11 @@ from broker.common.runtime.sockets import (
 from broker.common.settings.sections import Settings
 from broker.common.settings.users import get_uids_by_service
 from broker.server.authority.signing.bundle import LOCAL_BUNDLE
+from broker.server.cluster.backup.rehearsal import RehearsalTasks
 from broker.server.dispatch_hooks import build_dispatcher
 from broker.server.engine.core.fd_guard import open_fd_exhaustion_guard
 from broker.server.engine.core.lock import hold_broker_lock
-from broker.server.engine.core.loop import BrokerLoop
+from broker.server.engine.core.loop import BrokerLoop, PeriodicRunner
 from broker.server.engine.node import ledger_factory
 from broker.server.engine.node.membership import get_local_node_name
 from broker.server.engine.processes.logic.peer_credentials import ServiceUIDAllowlist
@@ -94,7 +95,7 @@ def _serve(subsystems: Subsystems, wait: DatabaseWait | None = None) -> None:
                 require_served = wait.require_served if wait else None
                 BrokerLoop(
                     build_dispatcher(subsystems, service_users, require_served),
-                    wait or PeriodicTasks(subsystems),
+                    wait or build_periodic_tasks(subsystems),
                     **sockets,
                     remote=remote,
                     fd_guard=fd_guard,
@@ -104,6 +105,12 @@ def _serve(subsystems: Subsystems, wait: DatabaseWait | None = None) -> None:
         finally:
             for socket in (control, requests, events):
                 socket.close()
+
+
+def build_periodic_tasks(subsystems: Subsystems) -> PeriodicRunner:
+    if subsystems.core.paths.is_rehearsal:
+        return RehearsalTasks(subsystems.processes)
+    return PeriodicTasks(subsystems)
 
 
 def _open_ledger(settings: Settings, paths: Paths) -> Ledger | None:

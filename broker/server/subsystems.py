@@ -28,7 +28,7 @@ from broker.server.authority.signing.unlock import (
 )
 from broker.server.cluster.audit.journal_head_witness import load_saved_journal_head
 from broker.server.cluster.audit.state import AuditState
-from broker.server.cluster.backup import keeper, offers
+from broker.server.cluster.backup import keeper, offers, rehearsal
 from broker.server.cluster.backup.state import BackupState
 from broker.server.cluster.failover import fencing, replacement_poll
 from broker.server.cluster.failover.handover import resign_as_primary
@@ -103,6 +103,10 @@ def build_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subsys
     """Create the subsystems, restore their saved state, and resume this node's role."""
     subsystems = _create_subsystems(settings, paths, ledger)
     _connect_callbacks(subsystems)
+    rehearsal.require_mark(paths, ledger)
+    if paths.is_rehearsal:
+        _load_records_to_show(subsystems)
+        return subsystems
     _load_state_from_previous_run(subsystems)
     _resume_election_role(subsystems)
     return subsystems
@@ -266,6 +270,15 @@ def _load_state_from_previous_run(subsystems: Subsystems) -> None:
     try_unlock_ca_without_operator(subsystems.authority, os.environ)
     load_post_restore_state(subsystems.failover)
     fencing.load(subsystems.node)
+
+
+def _load_records_to_show(subsystems: Subsystems) -> None:
+    """Load what the views of a rehearsal need. The CA key stays locked."""
+    authority = subsystems.authority
+    authority.keys.vault = load_ca_key_directory(authority.paths.authority)
+    reload_saved_bundle(authority)
+    sync_trusted_roots_and_ca(authority, boottime_ms())
+    restore_election_from_saved_state(subsystems.failover, boottime_ms())
 
 
 def _resume_election_role(subsystems: Subsystems) -> None:

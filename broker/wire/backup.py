@@ -112,7 +112,8 @@ class RestoreParams(RedactedRepr, Body, frozen=True):
     `kit` is the recovery secret or the full text of the recovery kit. `verify_only` checks the
     backup without changing anything; `kit` may then be empty, which limits the checks.
     `new_passphrase` is added as an unlock method. `unsigned` accepts a backup made while the CA was
-    locked. `pin` is a CA fingerprint to accept besides the one on the kit.
+    locked. `pin` is a CA fingerprint to accept besides the one on the kit. `rehearse` restores a
+    node that only shows the backup's records.
     """
 
     kit: str
@@ -120,6 +121,7 @@ class RestoreParams(RedactedRepr, Body, frozen=True):
     new_passphrase: str = ""
     unsigned: bool = False
     pin: Hex = ""
+    rehearse: bool = False
 
 
 class RestoreResult(Body, frozen=True):

@@ -99,6 +99,8 @@ class NodeView(Reply, frozen=True, tag="node-view"):
     """The stable code of `put_out`, if it has one."""
     renew_at: float = 0.667
     """The fraction of its lifetime after which a certificate is due."""
+    rehearsal: bool = False
+    """Whether the node is a rehearsal of a restore, which only shows the backup's records."""
 
 
 @endpoint("GET /v1/node", "Get this host's role, term and journal position.", scope="read")

@@ -418,6 +418,8 @@ class ProblemCode(StrEnum):
     """The machine that a restore replaced is running again, and still has the CA key."""
     RESTORE_PRIMARY_SILENT = "restore.primary_silent"
     """A restored node knows of a newer primary, which does not answer."""
+    RESTORE_REHEARSAL = "restore.rehearsal"
+    """This node is a rehearsal of a restore. It shows the backup's records, and is not a CA."""
     RESTORE_SERVICES_REVOKED = "restore.services_revoked"
     """A restore revokes the restored host's own services, which must be added again."""
     RESTORE_SUPERSEDED = "restore.superseded"

@@ -64,6 +64,9 @@ class Reason(StrEnum):
     MEMBER_REVOKED = "member.revoked"
     """The member was revoked with all of its certificates, and its name is free."""
 
+    NODE_REHEARSAL = "node.rehearsal"
+    """The node is a rehearsal of a restore, which only shows the backup's records."""
+
     NAME_LOOKS_LIKE_ADDRESS = "name.looks_like_address"
     """Clients would parse the host name as an IP address."""
     NAME_OUTSIDE_POLICY = "name.outside_policy"

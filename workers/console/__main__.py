@@ -34,4 +34,4 @@ def main(settings: Settings, paths: Paths) -> int:
 
 if __name__ == "__main__":
     privileges = RequiredPrivileges(listens=("dashboard", "dashboard_https", "metrics"))
-    sys.exit(run_process(main, privileges=privileges))
+    sys.exit(run_process(main, privileges=privileges, runs_in_rehearsal=True))

@@ -12,6 +12,7 @@ import os
 import secrets
 from typing import TYPE_CHECKING, NoReturn
 
+from broker.common import rehearsal
 from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError, UnavailableError
 from broker.common.runtime.log_events import EventName
@@ -153,6 +154,8 @@ class ConsoleService:
         return DashboardServer(address, self._broker, self._limits, self._api, load_site, name)
 
     async def _open_dashboard(self, body: OpenDashboardSessionBody) -> tuple[SessionStore, str]:
+        if body.https and self._paths.is_rehearsal:
+            raise rehearsal.build_refusal("open a port to other machines")
         if body.https:
             https = self._load_https_dashboard()
             opened = https.sessions, await https.open_and_get_origin(body.port)

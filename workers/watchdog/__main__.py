@@ -40,4 +40,4 @@ def main(settings: Settings, paths: Paths) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_process(main, privileges=KILL_PRIVILEGES))
+    sys.exit(run_process(main, privileges=KILL_PRIVILEGES, runs_in_rehearsal=True))

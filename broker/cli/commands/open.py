@@ -12,6 +12,7 @@ from broker.cli.node.service_dns import ServiceAddresses, find_notes, list_own_a
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.output import draw_qr
+from broker.common import rehearsal
 from broker.common.duration import format_duration
 from broker.common.errors import MeshError
 from broker.wire import console_api, operator_names
@@ -100,6 +101,8 @@ def _choose_https(ctx: CLIContext) -> bool:
     """Give a person a link for their own machine, but never open a port without asking."""
     if not (_is_at_terminal(ctx) and _is_headless() and list_own_addresses(ctx.settings)):
         return False
+    if rehearsal.is_marked(ctx.home):
+        return False
     if ctx.settings.listen.dashboard_https:
         return True
     port = console_api.DEFAULT_DASHBOARD_HTTPS_PORT
@@ -121,8 +124,11 @@ def _print_https_notes(ctx: CLIContext, url: str) -> None:
 def _print_forwarding_note(ctx: CLIContext, url: str) -> None:
     target = urlsplit(url)
     host = next(iter(list_own_addresses(ctx.settings)), "HOST")
+    https = (
+        "" if rehearsal.is_marked(ctx.home) else f"use {ctx.format_command('open --https')}, or "
+    )
     ctx.screen.print_note(
-        f"from another machine, use {ctx.format_command('open --https')}, or forward the port:"
+        f"from another machine, {https}forward the port:"
         f"  ssh -L {target.port}:{target.netloc} {host}"
     )
 

@@ -237,7 +237,13 @@ def _print_node_started(
         state = "is already running" if running else f"started in {took_s:.1f} s"
         count = f": {readiness.programs} programs running" if readiness.programs else ""
         ctx.screen.line(f"node {state}{count}")
-    if readiness.locked:
+    if ctx.paths.is_rehearsal:
+        ctx.screen.report(
+            ProblemCode.RESTORE_REHEARSAL,
+            "this is a rehearsal of a restore, which contacts no host and issues nothing; to end "
+            f"it: {ctx.format_command('ca destroy --rehearsal')}",
+        )
+    elif readiness.locked:
         unlock = ctx.format_command("ca unlock")
         ctx.screen.report(
             ProblemCode.CA_LOCKED, f"the CA is locked; to issue certificates: {unlock}"

@@ -29,6 +29,7 @@ from broker.cli.doctor import (
 )
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
+from broker.common import rehearsal
 from broker.common.errors import MeshError
 
 CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProxyType(
@@ -62,10 +63,14 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "health": health.check_health,
     }
 )
+REHEARSAL_CHECKS = frozenset({"settings", "disk", "files", "processes", "ledger", "health"})
+"""The others call hosts and services, or judge a CA that is meant to serve."""
 
 
 def run_checks(node: DoctorContext, skipped: Collection[str]) -> Iterator[Finding]:
     """Yield the findings of all checks. A check that raises becomes a failed finding."""
+    if rehearsal.is_marked(node.cli.home):
+        skipped = {*skipped, *(CHECKS.keys() - REHEARSAL_CHECKS)}
     node.settled_checks = set(skipped)
     for name, check in CHECKS.items():
         if name in skipped:

@@ -77,7 +77,7 @@ def _check_readiness_via_api(
     except MeshError as error:
         cause = "" if error.retryable else f" ({error.code})"  # no response is normal at startup
         return NodeReadiness(f"{CORE_PROCESSES}{cause}", len(programs))
-    locked = node.ca == "locked"
+    locked = node.ca == "locked" and not node.rehearsal
     if node.role == "member":  # the watchdog is about to stop the key-holder programs
         programs = tuple(program for program in programs if program.group not in KEY_HOLDER_GROUPS)
     # Skip remote workers such as `nas/remote-renewal-0`, which run on another host.

@@ -44,7 +44,7 @@ def write_supervisord_conf(paths: Paths, settings: Settings) -> bool:
     Raises:
         SettingsError: The home path cannot be represented in supervisord.conf.
     """
-    rendered = _expand_here_placeholder_to_home(render_supervisord_conf(settings), paths.home)
+    rendered = _render_for_home(paths, settings)
     try:
         existing = paths.supervisord.read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -60,12 +60,23 @@ def find_changed_program_groups(paths: Paths, settings: Settings) -> set[str]:
     if not is_supervisord_conf_generated(paths):
         return set()
     existing = _SECTION.split(paths.supervisord.read_text(encoding="utf-8"))
-    rendered = _SECTION.split(
-        _expand_here_placeholder_to_home(render_supervisord_conf(settings), paths.home)
-    )
+    rendered = _SECTION.split(_render_for_home(paths, settings))
     return {
         heading[1] for section in {*existing} ^ {*rendered} if (heading := _HEADING.match(section))
     }
+
+
+def _render_for_home(paths: Paths, settings: Settings) -> str:
+    config = render_supervisord_conf(settings)
+    if paths.is_rehearsal:
+        config = "".join(filter(_is_needed_in_rehearsal, _SECTION.split(config)))
+    return _expand_here_placeholder_to_home(config, paths.home)
+
+
+def _is_needed_in_rehearsal(section: str) -> bool:
+    """The watchdog is an event listener, so its section is not a program's."""
+    heading = _HEADING.match(section)
+    return heading is None or heading[1] in {"broker", Service.CONSOLE}
 
 
 def _expand_here_placeholder_to_home(config: str, home: Path) -> str:

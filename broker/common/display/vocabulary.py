@@ -71,6 +71,7 @@ MEMBERS: Table = {
     "timer": Label("on a timer", "good", "It runs from a timer, and has not missed three runs."),
     "new": Label("new", "plain", "It has joined, but has not sent a heartbeat yet."),
     "away": Label("offline", "warn", "Its heartbeats have stopped."),
+    "uncontacted": Label("not contacted", "plain", "A rehearsal of a restore hears from no host."),
     "expired": Label("expired", "bad", "Its certificate has expired."),
     "revoked": Label("revoked", "bad", "It was revoked."),
 }

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from broker.common import rehearsal
 from broker.common.errors import SettingsError
 from broker.common.runtime import restart_backoff
 from broker.common.runtime.exit_codes import Exit
@@ -36,12 +37,16 @@ def run_process(
     main: Callable[[Settings, Paths], int],
     argv: Sequence[str] | None = None,
     privileges: RequiredPrivileges = NO_PRIVILEGES,
+    *,
+    runs_in_rehearsal: bool = False,
 ) -> int:
     """Run `main` as one of a node's processes and return its exit status.
 
     Usage: `python -m PACKAGE SETTINGS [--once] [--foreground]`. Either flag means that a user
     started the process, so it does not exit with its parent and keeps the user's privileges.
     `certmesh sync` adds `--managed`, which cancels that meaning.
+
+    In a rehearsal of a restore, only a program that sets `runs_in_rehearsal` starts.
     """
     args = list(sys.argv[1:] if argv is None else argv)
     flags = {arg for arg in args if arg in (ONCE, FOREGROUND, MANAGED)}
@@ -58,6 +63,8 @@ def run_process(
             restart_backoff.wait_for_restart_backoff(Path(positional[0]).parent)
         settings = load_settings(Path(positional[0]))
         paths = resolve_node_paths(Path(positional[0]), settings)
+        if not runs_in_rehearsal:
+            _reject_rehearsal(paths)
         _raise_descriptor_limit()
         if is_managed:
             restart_backoff.record_loaded_settings_checksums(paths.home, settings)
@@ -79,6 +86,12 @@ def run_process(
 def has_once_flag(argv: Sequence[str] | None = None) -> bool:
     """Return whether `--once` was given."""
     return ONCE in (sys.argv[1:] if argv is None else argv)
+
+
+def _reject_rehearsal(paths: Paths) -> None:
+    if paths.is_rehearsal:
+        refusal = rehearsal.build_refusal("run this program")
+        raise SettingsError(refusal.detail, hint=refusal.hint)
 
 
 def _raise_descriptor_limit() -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import msgspec
 
+from broker.common import rehearsal
 from broker.common.errors import SettingsError
 from broker.common.settings import shared
 from broker.common.settings.sections import Settings
@@ -25,6 +26,11 @@ class Paths(msgspec.Struct, frozen=True, dict=True):
     run: Path
     separate_users: bool = False
     """Processes run as different users (`[users]`), so each writes to a separate directory."""
+
+    @cached_property
+    def is_rehearsal(self) -> bool:
+        """Whether the node is a rehearsal of a restore."""
+        return rehearsal.is_marked(self.home)
 
     @cached_property
     def settings(self) -> Path:

@@ -17,11 +17,18 @@ from typing import Any, get_type_hints
 
 import msgspec
 
+from broker.common import rehearsal
 from broker.common.duration import Duration
 from broker.common.errors import SettingsError
 from broker.common.settings import shared, validation
 from broker.common.settings.hooks import fill_in_default_hook_events
-from broker.common.settings.sections import NotifySettings, Settings
+from broker.common.settings.sections import (
+    BackupSettings,
+    Discovery,
+    ListenSettings,
+    NotifySettings,
+    Settings,
+)
 from broker.common.settings.toml_parsing import parse_lenient_toml, read_toml_text
 from broker.common.settings.values import ADDRESS_LISTS, iter_unusable_items, parse_setting_text
 
@@ -70,6 +77,9 @@ def load_layers(path: Path, environ: Mapping[str, str] | None = None) -> Setting
 def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) -> SettingsLayers:
     """Like `load_layers`, given the parsed file. Shared settings never make a node's invalid."""
     settings = unshared = parse_with_environment(raw, environ, str(path))
+    if rehearsal.is_marked(path.parent):
+        settings = _restrict_for_rehearsal(settings)
+        return SettingsLayers(settings, settings, {}, {})
     merged = apply_environment_overrides(raw, environ)
     own, rejected = shared.find_own_values(merged), {}
     values = shared.read_file(Path(settings.node.data_dir or path.parent))
@@ -84,6 +94,18 @@ def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) ->
         except ValueError as error:
             rejected[name] = str(error)
     return SettingsLayers(settings, unshared, own, rejected)
+
+
+def _restrict_for_rehearsal(settings: Settings) -> Settings:
+    """Keep only the settings that say where and as whom the node runs."""
+    return Settings(
+        node=settings.node,
+        users=settings.users,
+        log=settings.log,
+        listen=ListenSettings(enroll="", mesh="", metrics=""),
+        discovery=Discovery(mdns=False),
+        backup=BackupSettings(every=Duration.parse("0s")),
+    )
 
 
 def parse_with_environment(

@@ -25,6 +25,7 @@ from broker.common.runtime.paths import Paths
 from broker.common.runtime.zmq_curve_keys import get_curve_key_directory
 from broker.common.settings.sections import Settings
 from broker.server.cluster.backup import fresh_copy
+from broker.server.cluster.backup.rehearsal import is_rehearsal_ledger
 from broker.server.cluster.failover.post_restore import LOCAL_RESTORED
 from broker.server.cluster.failover.role import LOCAL_ELECTION
 from broker.server.cluster.failover.state import RestoreMarker
@@ -148,6 +149,8 @@ def _is_restored_but_never_served(ledger: Ledger) -> bool:
 
     In that case the mesh still exists on other nodes.
     """
+    if is_rehearsal_ledger(ledger):
+        return True
     raw = ledger.get_local_value(LOCAL_RESTORED)
     return raw is not None and not decode_untagged_struct(raw, RestoreMarker).settled
 

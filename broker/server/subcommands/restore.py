@@ -8,7 +8,8 @@ node that is in a mesh is never overwritten.
 
 The restored ledger gets a new incarnation ID for the rows it will write, and a restore marker. A
 broker that finds the marker serves and signs nothing until it has polled the members; see
-`cluster.failover.post_restore`.
+`cluster.failover.post_restore`. A rehearsal gets another marker, and no secret that unlocks the CA
+key; see `server.cluster.backup.rehearsal`.
 """
 
 import os
@@ -22,10 +23,10 @@ from pathlib import Path
 
 import msgspec
 
-from broker.common import errors
+from broker.common import errors, rehearsal
 from broker.common.clock import wall_clock_s
 from broker.common.host.addresses import detect_addresses, is_local_address
-from broker.common.runtime.files import ensure_private_directory, fsync_directory
+from broker.common.runtime.files import ensure_private_directory, fsync_directory, write_atomic
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
 from broker.common.text import EncodingError, decode_text
@@ -43,6 +44,7 @@ from broker.server.cluster.backup.file import (
     extract_backup,
     read_signed_trailer,
 )
+from broker.server.cluster.backup.rehearsal import RESTORE_MARKER
 from broker.server.cluster.failover.post_restore import LOCAL_RESTORED
 from broker.server.cluster.failover.role import LOCAL_ELECTION
 from broker.server.cluster.failover.state import RestoreMarker
@@ -75,6 +77,7 @@ from broker.wire.replacement import ReplacementStep, ServiceSteps, format_step
 
 WORKDIR_PREFIX = "restoring-"
 SETTINGS_BYTES_MAX = 1_048_576
+REHEARSAL_NOTE = f"This is a rehearsal of a restore. To end it: {rehearsal.END_COMMAND}\n"
 
 
 def run_restore_command(settings: Settings, paths: Paths, *, file: Path) -> int:
@@ -229,14 +232,13 @@ def _install_restored_files(
 ) -> None:
     """Move the restored files into place, writing the membership file last."""
     move_aside_interrupted_setup_files(paths)
-    credential = (
-        secrets.token_bytes(seal_format.CREDENTIAL_BYTES) if backup.mesh.policy.unattended else None
-    )
+    unlocks = _unlocks_by_itself(backup, params)
+    credential = secrets.token_bytes(seal_format.CREDENTIAL_BYTES) if unlocks else None
     unlock_secrets = RestoredKeySlotSecrets(secret, credential, params.new_passphrase.encode())
     kdf = seal_format.make_argon2_cost(settings.ca.kdf_memory, settings.ca.kdf_passes)
     sealer = seal_format.CASecretEncryptor(backup.mesh.mesh_id, os.urandom, wall_clock_s())
     sealed = rebuild_key_slots(backup.vault.sealed, backup.opened, unlock_secrets, kdf, sealer)
-    _mark_ledger_as_restored(backup)
+    _mark_ledger_as_restored(backup, is_rehearsal=params.rehearse)
     if credential is not None:
         ensure_private_directory(paths.ca_unlock_secret_file.parent)
         write_key_slot_secret(paths.ca_unlock_secret_file, credential)
@@ -247,10 +249,16 @@ def _install_restored_files(
         (backup.workdir / ARCHIVE).rename(paths.archive)
     (backup.workdir / LEDGER).rename(paths.ledger)
     fsync_directory(paths.data)
+    if params.rehearse:
+        write_atomic(paths.home / rehearsal.FILE_NAME, REHEARSAL_NOTE.encode())
     write_membership(paths, backup.membership)
 
 
-def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
+def _unlocks_by_itself(backup: ExtractedBackup, params: RestoreParams) -> bool:
+    return backup.mesh.policy.unattended and not params.rehearse
+
+
+def _mark_ledger_as_restored(backup: ExtractedBackup, *, is_rehearsal: bool) -> None:
     """Mark the ledger as restored from a backup, and give it a new incarnation ID.
 
     The ID distinguishes the rows that this copy writes from those of the original ledger.
@@ -271,7 +279,9 @@ def _mark_ledger_as_restored(backup: ExtractedBackup) -> None:
         assert own is not None
         ledger.begin()
         ledger.set_local_value(*replacement.encode_saved_steps(own, backup.steps))
-        ledger.set_local_value(LOCAL_RESTORED, encode_untagged_struct(marker))
+        ledger.set_local_value(
+            LOCAL_RESTORED, RESTORE_MARKER if is_rehearsal else encode_untagged_struct(marker)
+        )
         ledger.set_local_value(
             LOCAL_ELECTION,
             encode_untagged_struct(_build_election_state(ledger, header.host)),
@@ -324,7 +334,7 @@ def _build_result_from_backup(
         members=backup.members,
         verify_only=params.verify_only,
         opened=True,
-        unlocks=backup.mesh.policy.unattended,
+        unlocks=_unlocks_by_itself(backup, params),
         settings=_read_settings_file(backup),
         has_root_key=backup.has_root_key,
         services=backup.services,

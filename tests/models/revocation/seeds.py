@@ -11,14 +11,15 @@ from tests.models.revocation.checks import check_all, check_member_readmits_nobo
 from tests.models.revocation.limits import limit_lists
 from tests.models.revocation.mesh_changes import MESH_CHANGES
 from tests.models.revocation.model import Run
+from tests.models.revocation.rehearsal import rehearse_restore
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.revocation.cluster import Cluster, shortened_limits
 
 EVENTS_PER_SEED = (1, 1, 1, 2, 3)
 LIST_LIMITS = (1_000, 1, 1_000, 1_000, 2)
 """Two seeds in five run with lists so short that they fill up."""
-FIRST_EVENTS = (*[None] * 7, *MESH_CHANGES, None)
-"""Five seeds in thirteen start with a change of the mesh."""
+FIRST_EVENTS = (*[None] * 7, *MESH_CHANGES, rehearse_restore)
+"""Five seeds in thirteen start with a change of the mesh, and one with a rehearsal."""
 MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
 
 

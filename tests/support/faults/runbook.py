@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from broker.common import rehearsal
 from tests.support import node_logs
 from tests.support.documented_commands import (
     DocumentedCommand,
@@ -94,7 +95,7 @@ class RunbookRunner:
             found = re.search(r"cm1:\S+", output)
             assert found is not None, output
             self.invite = found.group()
-        if step.line == "certmesh up":
+        if step.line == "certmesh up" and not rehearsal.is_marked(self.home(step.machine)):
             self.wait_until_machine_is_healthy(step.machine)
 
     def run(self, machine: str, *args: str) -> str:

@@ -1,5 +1,6 @@
 """Run commands on a lab host and query its certmesh node."""
 
+import copy
 import json
 import os
 import signal
@@ -45,6 +46,12 @@ class LabHost:
     @property
     def network_namespace(self) -> Path:
         return Path(f"/proc/{self._pid}/ns/net")
+
+    def with_home(self, home: Path) -> "LabHost":
+        """Return a second node on this host, which is valid until the host is powered off."""
+        other = copy.copy(self)
+        other.home = home
+        return other
 
     def power_on(self) -> None:
         """Boot the host without starting its node."""

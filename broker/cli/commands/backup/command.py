@@ -11,14 +11,15 @@ from broker.cli.commands.backup.copies import copies
 from broker.cli.commands.backup.restore import (
     create_temporary_node_home,
     find_nonlocal_listen_addresses,
+    prepare_node_home_for_rehearsal,
     prepare_node_home_for_restore,
     verify_or_restore_backup,
 )
 from broker.cli.commands.backup.schedule import schedule
 from broker.cli.context import SETTINGS_FILE, CLIContext
 from broker.cli.node import subprocesses
-from broker.cli.node.home import check_not_enrolled
-from broker.cli.node.options import NodeOptions, add_node_options, pop_node_options
+from broker.cli.node.home import NodeHome, check_not_enrolled
+from broker.cli.node.options import add_node_options, pop_node_options
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal import prompt
 from broker.cli.terminal.json_output import to_json_value
@@ -220,6 +221,11 @@ def verify(ctx: CLIContext, file: Path, *, kit_file: str | None, pin: str) -> No
 )
 @click.option("--dry-run", is_flag=True, help="Decrypt and verify the backup without restoring it.")
 @click.option(
+    "--rehearse",
+    is_flag=True,
+    help="Restore a copy that you can start and inspect, and that contacts no host.",
+)
+@click.option(
     "--new-passphrase-file",
     metavar="PATH|-",
     help="Add a new CA passphrase, if the old one is lost.",
@@ -232,10 +238,12 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
     """Restore a CA host from a backup and the recovery kit.
 
     Never overwrites an existing node. After `certmesh up`, the restored node asks all hosts for
-    changes since the backup before it serves requests. It then replaces the old machine, even
-    if that is healthy. To test a backup, use --dry-run.
+    changes since the backup before it serves requests. It replaces the old machine, unless it
+    finds that still running. To test a backup, use --rehearse.
     """
     options, file = pop_node_options(args), Path(args["file"])
+    if args["rehearse"] and (args["dry_run"] or args["new_passphrase_file"]):
+        raise click.UsageError("--rehearse cannot be used with --dry-run or --new-passphrase-file")
     check_not_enrolled(ctx.home)  # before prompting for the secret
     kit = prompt.read_recovery_kit(ctx, args["kit_file"])
     params = RestoreParams(kit=kit, verify_only=True, unsigned=args["unsigned"], pin=args["pin"])
@@ -252,6 +260,11 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             hint="omit --node-name: a host that holds the CA key keeps its name",
         )
     _warn_of_unknown_origin(ctx, info)
+    if args["rehearse"]:
+        params = msgspec.structs.replace(params, verify_only=False, rehearse=True)
+        home = prepare_node_home_for_rehearsal(ctx.home, info.host, options)
+        _print_rehearsal(ctx, _restore_into(home, file, params))
+        return Exit.OK
     if info.services:
         ctx.screen.warn(
             ProblemCode.RESTORE_SERVICES_REVOKED,
@@ -274,7 +287,8 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
             "every later change"
         )
     ctx.screen.print_note(
-        f"once you start this node, it replaces the old {info.host}, even if that still works"
+        f"once you start this node, it replaces the old {info.host}, or holds if it finds that "
+        "still running; to only test the backup, use --rehearse"
     )
     question = (
         f"Restore {info.host} of mesh {info.mesh_name} (journal entry {info.sequence}) on "
@@ -289,9 +303,8 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
         if source
         else "",
     )
-    _print_backup_info(
-        ctx, "backup-restore", _restore_backup_into_node_home(ctx, file, params, info, options)
-    )
+    home = prepare_node_home_for_restore(ctx.home, info.settings, info.host, options)
+    _print_backup_info(ctx, "backup-restore", _restore_into(home, file, params))
     return Exit.OK
 
 
@@ -304,10 +317,7 @@ def _warn_of_unknown_origin(ctx: CLIContext, info: RestoreResult) -> None:
         )
 
 
-def _restore_backup_into_node_home(
-    ctx: CLIContext, file: Path, params: RestoreParams, info: RestoreResult, options: NodeOptions
-) -> RestoreResult:
-    home = prepare_node_home_for_restore(ctx.home, info.settings, info.host, options)
+def _restore_into(home: NodeHome, file: Path, params: RestoreParams) -> RestoreResult:
     try:
         return verify_or_restore_backup(home.paths, file, params)
     except ConflictError:
@@ -317,15 +327,30 @@ def _restore_backup_into_node_home(
         raise
 
 
-def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> None:
-    next_steps = (
-        [] if info.verify_only else [ctx.format_command("up"), ctx.format_command("status")]
-    )
+def _print_rehearsal(ctx: CLIContext, info: RestoreResult) -> None:
+    """Leave out the steps that finish a restore, because they would change the real mesh."""
+    commands = ("up", "host list", "device list", "audit show", "ca destroy --rehearsal")
+    next_steps = [ctx.format_command(command) for command in commands]
     if ctx.json:
-        payload = {name: value for name, value in to_json_value(info).items() if name != "settings"}
-        ctx.screen.print_json(command, payload | {"next": next_steps})
+        info = msgspec.structs.replace(info, services=(), steps=(), replacement=())
+        _print_json(ctx, "backup-restore", info, next_steps)
         return
-    screen = ctx.screen
+    _print_summary(ctx, info)
+    ctx.screen.line()
+    ctx.screen.line(
+        f"restored {info.host} as a rehearsal, which contacts no host and issues nothing"
+    )
+    ctx.screen.line("start it, look at its records, and then end it:")
+    for line in next_steps:
+        ctx.screen.line(f"  {line}")
+
+
+def _print_json(ctx: CLIContext, command: str, info: RestoreResult, next_steps: list[str]) -> None:
+    payload = {name: value for name, value in to_json_value(info).items() if name != "settings"}
+    ctx.screen.print_json(command, payload | {"next": next_steps})
+
+
+def _print_summary(ctx: CLIContext, info: RestoreResult) -> None:
     origin = f"{info.mesh_name}, created on {info.host} at {format_rfc3339(info.created_at)}"
     rows = [
         ("backup of", origin),
@@ -336,12 +361,24 @@ def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> No
         rows += [("recovery kit", info.kit_id), ("content", _describe_backup_contents(info))]
     if ctx.verbose:
         rows.append(("journal", f"entry {info.sequence}, term {info.term}"))
-    screen.print_label_value_pairs(rows)
+    ctx.screen.print_label_value_pairs(rows)
+
+
+def _print_backup_info(ctx: CLIContext, command: str, info: RestoreResult) -> None:
+    next_steps = (
+        [] if info.verify_only else [ctx.format_command("up"), ctx.format_command("status")]
+    )
+    if ctx.json:
+        _print_json(ctx, command, info, next_steps)
+        return
+    screen = ctx.screen
+    _print_summary(ctx, info)
     if info.verify_only:
         return
     screen.line()
     screen.line(
-        f"restored {info.host} on this machine; it will poll the hosts before serving requests"
+        f"restored {info.host} on this machine; before it serves, it polls the hosts and looks for "
+        f"the old {info.host}"
     )
     if not info.unlocks:
         screen.line("the CA is locked; after each start, run: certmesh ca unlock")

@@ -12,7 +12,7 @@ import msgspec
 
 from broker.cli.commands.backup.diff import check_other_disks, compare_backup_with_mesh
 from broker.cli.context import SETTINGS_FILE, CLIContext
-from broker.cli.node import subprocesses
+from broker.cli.node import rehearsal, subprocesses
 from broker.cli.node.home import HEADER, NodeHome, SettingValues, prepare_node_home_directory
 from broker.cli.node.options import NodeOptions, build_default_node_settings
 from broker.cli.node.settings_file import add_toml_key, parse_toml, remove_toml_key
@@ -200,6 +200,11 @@ def prepare_node_home_for_restore(
     if is_new_file:
         prepared.original_settings = None
     return prepared
+
+
+def prepare_node_home_for_rehearsal(home: Path, host: str, options: NodeOptions) -> NodeHome:
+    """Prepare the home directory for a rehearsal, which takes no settings from the backup."""
+    return prepare_node_home_for_restore(home, rehearsal.SETTINGS, host, options)
 
 
 def _keep_ports(options: NodeOptions, settings: str) -> NodeOptions:

@@ -6,9 +6,9 @@ import os
 import click
 import msgspec
 
-from broker.cli.commands.up import start_node, stop_for_restart
+from broker.cli.commands.up import start_node, stop_for_restart, stop_node
 from broker.cli.context import CLIContext
-from broker.cli.node import subprocesses
+from broker.cli.node import rehearsal, subprocesses
 from broker.cli.node.confirm_mesh_destruction import confirm_mesh_name, load_own_membership
 from broker.cli.options import CommandWithGlobalOptions, pass_session
 from broker.cli.ssh import guard
@@ -23,12 +23,20 @@ from broker.wire.node import Membership
 
 @click.command(cls=CommandWithGlobalOptions)
 @click.option("--mesh", default="", metavar="NAME", help="Name of the mesh, as confirmation.")
+@click.option(
+    "--rehearsal",
+    "only_rehearsal",
+    is_flag=True,
+    help="End a rehearsal of a restore, and refuse any other node.",
+)
 @pass_session
-def destroy(ctx: CLIContext, *, mesh: str) -> int:
+def destroy(ctx: CLIContext, *, mesh: str, only_rehearsal: bool) -> int:
     """Permanently destroy the CA of this mesh.
 
     Overwrites and deletes the keys, and archives the audit log. No certificate can be renewed
     afterward. Backups, and their copies on other hosts, are not deleted.
+
+    On a rehearsal of a restore, it ends the rehearsal and leaves the real CA as it is.
 
     Prompts for the mesh name and for confirmation, even with --json. In scripts, use --mesh NAME
     --yes.
@@ -36,6 +44,13 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
     if (result := _find_previous_result(ctx.paths, mesh)) is not None:
         _print_destroy_result(ctx, result, changed=False)
         return Exit.OK
+    if ctx.paths.is_rehearsal:
+        return _end_rehearsal(ctx, mesh)
+    if only_rehearsal:
+        raise ConflictError(
+            f"the node in {ctx.home} is not a rehearsal; nothing was changed",
+            hint="run this on the machine of the rehearsal, with its --home if it has one",
+        )
     guard.require_disabled(ctx)
     mesh = confirm_mesh_name(ctx, mesh, load_own_membership(ctx).mesh_name)
     question = f"Destroy the CA of {mesh}? Its certificates can never be renewed again"
@@ -48,6 +63,22 @@ def destroy(ctx: CLIContext, *, mesh: str) -> int:
             start_node(ctx)
         raise
     _print_destroy_result(ctx, result, changed=True)
+    return Exit.OK
+
+
+def _end_rehearsal(ctx: CLIContext, entered: str) -> int:
+    """Only a copy is at stake, so the operator need not type the mesh's name."""
+    name = load_own_membership(ctx).mesh_name
+    confirm_mesh_name(ctx, entered or name, name)
+    ctx.confirm(f"End this rehearsal of {name}? The real CA and the backups are not affected")
+    stop_node(ctx)
+    result = _run_destroy_subprocess(ctx, DestroyParams(name, ctx.operator or "operator"))
+    rehearsal.remove_leftovers(ctx)
+    if ctx.json:
+        _print_destroy_result(ctx, result, changed=True)
+    else:
+        ctx.screen.line(f"ended the rehearsal of {name}, and deleted its copy of the CA's keys")
+        ctx.screen.line(f"its copy of the audit log is in {result.kept}, which you can delete")
     return Exit.OK
 
 

@@ -32,6 +32,7 @@ WAIT_STATES: Mapping[str, Callable[[StatusView], bool]] = {
         view.node.role == "primary"
         and view.node.powers in standby_text.UNRESTRICTED_POWERS
         and not view.node.put_out
+        and not view.node.rehearsal
     ),
     "standby": lambda view: any(
         entry.host == view.node.host and entry.state == "ready" for entry in view.standbys

@@ -32,6 +32,9 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
         screen.line(f"this host ({view.node.host}) is not part of a mesh")
         screen.line("next  certmesh init NAME  or  certmesh join INVITE")
         return
+    if view.node.rehearsal:
+        _print_rehearsal(ctx, view, problems, mesh.name)
+        return
     if ctx.verbose:
         status_details.print_details(ctx, view)
     else:
@@ -47,6 +50,20 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
     _print_problems(ctx, view, problems)
     screen.line()
     _print_survival(ctx, view, is_healthy=not problems)
+
+
+def _print_rehearsal(
+    ctx: CLIContext, view: StatusView, problems: Sequence[HealthProblem], mesh: str
+) -> None:
+    """Leave out the state of services and standbys, which a rehearsal cannot know."""
+    screen = ctx.screen
+    screen.line(f"mesh {mesh}: a rehearsal of restoring {view.node.host}, not the real CA")
+    screen.line()
+    for label, text in _iter_counts(view):
+        _print_row(screen, label, text)
+    screen.line()
+    for problem in problems:
+        _print_problem(ctx, problem)
 
 
 def _print_row(screen: Screen, label: str, text: str) -> None:

@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from broker.common import rehearsal
 from broker.common.clock import boottime_ms
 from broker.common.errors import NoMeshError, NotPrimaryError, WithheldError
 from broker.common.units import Millis
@@ -322,7 +323,10 @@ class NodeState(Subsystem):
         Raises:
             NoMeshError: This node does not belong to a mesh.
             NotPrimaryError: This node is not the active primary. The hint names the one that is.
+            ConflictError: This node is a rehearsal of a restore.
         """
+        if self.paths.is_rehearsal:
+            raise rehearsal.build_refusal("act as the CA")
         mesh, election = self.get_mesh_row(), self.election
         halted = ""
         if self.is_active_primary and mesh is not None and election is not None:
@@ -354,6 +358,11 @@ class NodeState(Subsystem):
             hint=f"use {primary.host} ({', '.join(primary.addresses)}:{primary.enroll_port})",
             reason=Reason.PRIMARY_ELSEWHERE,
         )
+
+    def require_complete_access_list(self) -> None:
+        """Require the primary, which alone hears of every session. A rehearsal shows its backup."""
+        if not self.paths.is_rehearsal:
+            self.require_active_primary_role()
 
     def _raise_if_no_primary(self, election: Election, mesh: str) -> None:
         """Raise `NotPrimaryError` if the mesh has no primary, with the expected wait if known."""

@@ -82,7 +82,7 @@ def compute_possibly_online_timeout_s(node: NodeState) -> int:
 def get_last_seen_time(node: NodeState, row: MemberRow, now: UnixSeconds) -> UnixSeconds | None:
     """Return when a member was last seen, by heartbeat or through the election."""
     active = row.state == "active"
-    if active and row.host == node.host:
+    if active and row.host == node.host and not node.paths.is_rehearsal:
         return now
     presence = node.presence.get(row.member_id)
     beat_at = presence.seen_at if presence else None

@@ -58,7 +58,7 @@ class _Names(NamedTuple):
 def list_access(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListAccess
 ) -> wire.AccessView:
-    roster.node.require_active_primary_role()  # only it hears of every session
+    roster.node.require_complete_access_list()
     names = _list_names(roster.ledger, request.name)
     found = [
         *_iter_hosts_and_services(roster.ledger, names, caller.now),

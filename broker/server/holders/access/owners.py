@@ -103,7 +103,7 @@ def list_owners(
             if one.people or kind is not AccessKind.HOST
         )
         return wire.OwnersView(named, len(named))
-    roster.node.require_active_primary_role()  # only it hears of every session
+    roster.node.require_complete_access_list()
     entries = [
         *_iter_credentials(roster.ledger, caller.now),
         *_iter_hosts(roster.ledger, caller.now),

@@ -75,6 +75,9 @@ class MemberSummaryBuilder:
         elif timer_s and state == "new":  # it has only reported to an earlier primary
             is_late = is_overdue(self._roster.node, None, self._silent_s, row, self._now)
             state = "away" if is_late else "timer"
+        if self._roster.paths.is_rehearsal:
+            state = "uncontacted"
+            offline = False
         refusal = refusals.find(self._roster.renewal, row, certificate, self._now)
         return MemberListEntry(
             host=row.host,

@@ -6,6 +6,7 @@ bounded index scan, so the cost does not grow with the size of the mesh.
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from broker.common import rehearsal
 from broker.common.display.rejoin_hint import describe_rejection, format_rejoin_hint
 from broker.common.duration import format_duration_floor
 from broker.common.errors import StorageError
@@ -88,6 +89,8 @@ def collect(
     at: Moment,
 ) -> list[Problem]:
     """Return the warnings of this node and, on a CA node, of its mesh."""
+    if health.paths.is_rehearsal:
+        return [_describe_rehearsal(), *_iter_process_warnings(health, at)]
     warnings = [*_node_warnings(health, at), *_iter_process_warnings(health, at)]
     entries = roles.drop_awaiting_approval(health, overview)
     warnings.extend(services.iter_problems(health.node, entries, at.now))
@@ -121,6 +124,16 @@ def collect(
     warnings = certificates.drop_effects_of_expiry(health, warnings)
     service_grace.track(health, list_notices(warnings), at)
     return causes.combine(health, warnings, at)
+
+
+def _describe_rehearsal() -> Problem:
+    """Replace the findings about the mesh, of which a rehearsal hears nothing."""
+    return build_problem(
+        ProblemCode.RESTORE_REHEARSAL,
+        "this is a rehearsal of a restore: it shows the backup's records, contacts no host, and "
+        "issues and revokes nothing",
+        Action(rehearsal.END_COMMAND, advice="to end it"),
+    )
 
 
 def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:

@@ -106,6 +106,7 @@ def _build_node_view(status: StatusState, volatile: VolatileNodeState) -> wire.N
         put_out_reason=volatile.put_out.reason,
         held=volatile.held,
         renew_at=get_renew_at_lifetime_fraction(status.renewal),
+        rehearsal=status.paths.is_rehearsal,
     )
 
 
