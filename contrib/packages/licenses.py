@@ -5,8 +5,8 @@ import shutil
 from importlib import metadata
 from pathlib import Path
 
-from contrib.packages import targets
-from contrib.packages.targets import BuildError, Target
+from contrib.packages import openssl, targets
+from contrib.packages.targets import BuildError, Pin, Target
 
 NOTICES = {
     "cyrus-sasl": ("sasl2",),
@@ -37,7 +37,7 @@ def collect(target: Target, downloads: Path, runtime: Path) -> None:
     for pin in (*pins, *targets.read_pins("notices")):
         if pin.license != "blessing":  # SQLite is in the public domain
             shutil.copytree(downloads / pin.name / "info/licenses", directory / pin.name)
-    lines = [f"{p.name} {p.version} ({p.build}, SHA-256 {p.sha256}): {p.license}" for p in pins]
+    lines = [_describe_pin(pin, runtime) for pin in pins]
     lines += [_copy_from_wheel(info, directory) for info in sorted(packages.glob("*.dist-info"))]
     for library in sorted(packages.glob("*.libs/*")):
         where = _LIBRARY_LICENSES.get(library.name.removeprefix("lib").partition("-")[0])
@@ -45,6 +45,13 @@ def collect(target: Target, downloads: Path, runtime: Path) -> None:
             raise BuildError(f"the license of {library.name} is unknown; add it to {__file__}")
         lines.append(f"{library.relative_to(packages)}: {where}")
     (directory / "COMPONENTS").write_text("\n".join((*lines, _WORD_LIST, "")), encoding="utf-8")
+
+
+def _describe_pin(pin: Pin, runtime: Path) -> str:
+    library = runtime / "lib/libcrypto.so.3"
+    if pin.name == "openssl" and library.is_symlink():
+        return f"openssl {openssl.read_version(library)} (from psycopg-binary): {pin.license}"
+    return f"{pin.name} {pin.version} ({pin.build}, SHA-256 {pin.sha256}): {pin.license}"
 
 
 def _copy_from_wheel(info: Path, directory: Path) -> str:

@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+from datetime import UTC, datetime
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -17,7 +18,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from broker.common.runtime.version import DISTRIBUTION
-from contrib.packages import elf, licenses, targets, tools
+from contrib.packages import elf, licenses, openssl, targets, tools
 from contrib.packages.targets import PREFIX, SITE_PACKAGES, STDLIB, BuildError, Target
 
 # The host's libpq cannot be used, because it would be linked to the bundled libssl.
@@ -38,12 +39,22 @@ SYMBOL_VERSIONS_MAX = {
 
 
 def prepare(target: Target) -> Path:
-    """Return the cached runtime, which the caller must not change."""
+    """Return the cached runtime, which the caller must not change.
+
+    Raises:
+        BuildError: It contains an OpenSSL that is out of support, even if it once was not.
+    """
+    today = datetime.now(UTC).date()  # noqa: TID251 (a build tool)
+    uses_locked_openssl = openssl.is_lock_supported(target, today)
     requirements = _select_requirements()
-    files = (targets.CONDA_LOCK, __file__, elf.__file__, licenses.__file__, targets.__file__)
+    modules = (elf.__file__, licenses.__file__, openssl.__file__, targets.__file__)
+    files = (targets.CONDA_LOCK, __file__, *modules)
     inputs = requirements + "".join(Path(file).read_text(encoding="utf-8") for file in files)
-    assemble = partial(_assemble, target, requirements)
-    return tools.make_cached(f"package-runtime-{target.name}", inputs, assemble)
+    assemble = partial(_assemble, target, requirements, uses_locked_openssl=uses_locked_openssl)
+    name = f"package-runtime-{target.name}"
+    runtime = tools.make_cached(name, f"{inputs}{uses_locked_openssl}", assemble)
+    openssl.check(runtime, today)
+    return runtime
 
 
 def _select_requirements() -> str:
@@ -62,18 +73,22 @@ def _select_requirements() -> str:
     return "".join(pins[name] for name in sorted(needed - {DISTRIBUTION}))
 
 
-def _assemble(target: Target, requirements: str, runtime: Path) -> None:
+def _assemble(
+    target: Target, requirements: str, runtime: Path, *, uses_locked_openssl: bool
+) -> None:
     downloads = runtime.with_name("downloads")
     downloads.mkdir()
     tools.run("contrib.packages.conda", "fetch", downloads, target.name, "notices")
     _copy_interpreter(target, downloads, runtime)
     (downloads / "requirements.txt").write_text(requirements, encoding="utf-8")
     _install_wheels(target, downloads / "requirements.txt", runtime / SITE_PACKAGES)
+    if not uses_locked_openssl:
+        openssl.link_to_wheel(runtime)
     licenses.collect(target, downloads, runtime)
     check_binaries(runtime)
     for file in _list_binaries(runtime):
         # Libraries in *.libs were patched after linking, and their segments reach to the end.
-        if file.parent.suffix != ".libs":
+        if file.resolve().parent.suffix != ".libs":
             file.write_bytes(elf.strip(file.read_bytes()))
     native = targets.find_native()
     compile_bytecode(runtime if target == native else prepare(native), runtime)

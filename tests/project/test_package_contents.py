@@ -5,7 +5,7 @@ from datetime import date
 
 import pytest
 
-from contrib.packages import manual, targets, versions
+from contrib.packages import manual, openssl, targets, versions
 
 
 def read_openssl_series(target: str) -> str:
@@ -19,9 +19,47 @@ def test_amd64_openssl_had_long_term_support_when_it_was_locked():
 
 
 @pytest.mark.parametrize("target", targets.TARGETS)
-def test_manual_names_the_locked_openssl(target):
+def test_manual_names_the_bundled_openssl(target):
+    """That is the series which `make lock` chooses, even if the wheel has to supply it."""
+    series = versions.choose_openssl_series(date.fromisoformat(targets.read_lock_date()))
     page = (manual.DOCS / "reference/platforms.md").read_text()
-    assert f"| {target} | {read_openssl_series(target)} |" in page
+    assert f"| {target} | {series} |" in page
+
+
+def write_library(runtime, path, version):
+    (runtime / path).parent.mkdir(parents=True, exist_ok=True)
+    (runtime / path).write_bytes(f"\0OpenSSL {version} 29 Sep 2026\0".encode())
+
+
+@pytest.mark.parametrize("path", ["lib/libcrypto.so.3", "lib/cryptography/_rust.abi3.so"])
+def test_build_fails_once_any_bundled_openssl_is_out_of_support(tmp_path, path):
+    write_library(tmp_path, path, "3.6.5")
+    openssl.check(tmp_path, date(2026, 10, 31))
+    with pytest.raises(targets.BuildError, match="make lock"):
+        openssl.check(tmp_path, date(2026, 11, 1))
+
+
+def test_unlisted_openssl_series_counts_only_if_it_is_newer():
+    assert openssl.is_supported("10.0.1", date(2027, 1, 1))
+    assert not openssl.is_supported("1.1.1", date(2027, 1, 1))
+
+
+def test_locked_openssl_is_replaced_only_while_it_is_out_of_support(monkeypatch):
+    pins = [pin._replace(version="3.6.5") for pin in targets.read_pins("arm64")]
+    monkeypatch.setattr(targets, "read_pins", lambda _group: pins)
+    assert openssl.is_lock_supported(targets.TARGETS["arm64"], date(2026, 10, 31))
+    assert not openssl.is_lock_supported(targets.TARGETS["arm64"], date(2026, 11, 1))
+
+
+def test_openssl_of_the_wheel_replaces_the_locked_one_or_the_build_fails(tmp_path):
+    for name in openssl.LIBRARIES:
+        write_library(tmp_path, f"lib/{name}.so.3", "3.6.5")
+    with pytest.raises(targets.BuildError, match="make lock"):
+        openssl.link_to_wheel(tmp_path)
+    for name in openssl.LIBRARIES:
+        write_library(tmp_path, f"{openssl.WHEEL_LIBRARIES}/{name}-1a2b.so.3", "3.5.10")
+    openssl.link_to_wheel(tmp_path)
+    openssl.check(tmp_path, date(2027, 1, 1))
 
 
 def test_lock_chooses_long_term_support_and_fails_after_its_end():

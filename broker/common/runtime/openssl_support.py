@@ -15,6 +15,7 @@ class Series(NamedTuple):
 SERIES = (
     Series("3.5", date(2030, 4, 8), is_long_term=True),
     Series("3.6", date(2026, 11, 1)),
+    Series("4.1", date(2027, 11, 1)),
 )
 """Oldest first."""
 
