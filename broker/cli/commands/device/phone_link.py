@@ -90,7 +90,16 @@ def _print_link(ctx: CLIContext, link: PhoneLink) -> None:
 def _watch(ctx: CLIContext, api: APIClient, link: PhoneLink) -> PhoneLink:
     ending = "; press Enter once the phone has imported it" if ctx.is_interactive else ""
     while link.url and not _wait_for_enter(ctx):
-        before, link = link, api.get(f"{LINKS_PATH}/{link.link_id}", PhoneLink)
+        before = link
+        try:
+            link = api.get(f"{LINKS_PATH}/{link.link_id}", PhoneLink)
+        except MeshError:
+            ctx.screen.line(
+                "do not use the link above: the node has restarted or does not answer; "
+                "repeat this command for a new one"
+            )
+            sys.stdout.flush()
+            raise
         for address in link.sent_to[len(before.sent_to) :]:
             ctx.screen.line(f"sent to {address}{ending}")
         if link.error not in {"", before.error}:

@@ -177,6 +177,17 @@ def test_command_ends_when_its_link_expires(desk, certmesh, monkeypatch):
     assert not desk.is_listening
 
 
+@pytest.mark.usefixtures("desk")
+def test_command_withdraws_its_link_after_a_restart(certmesh, monkeypatch):
+    def forget_links(*_):
+        raise NotFoundError("this link has expired")
+
+    monkeypatch.setattr(server.PhoneLinks, "get", forget_links)
+    done = certmesh("device", "make", "phone", "--link")
+    assert done.status != Exit.OK
+    assert "do not use the link" in done.out.splitlines()[-1]
+
+
 def test_command_refuses_the_options_of_a_file(desk, certmesh):
     assert certmesh("device", "make", "phone", "--link", "-o", "a.p12").status == Exit.USAGE
     link = certmesh("--json", "device", "make", "phone", "--link").body

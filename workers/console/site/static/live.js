@@ -6,6 +6,7 @@
 const DEBOUNCE_MS = 250;
 const POLL_MS = 20000;
 const FAST_POLL_MS = 1000;
+const CONFIRM_MS = 5000;
 const statusLabel = document.getElementById("stream");
 let stream = null;
 let timer = 0;
@@ -65,16 +66,28 @@ function announceNewRequests(fresh) {
   if (newIds.length && bell?.getAttribute("aria-pressed") === "true") playSound();
 }
 
+// Content marked `data-perishable`, such as a QR code, is valid only while the node confirms it.
+// The style sheet withdraws it if the node does not answer ("lost") or no longer has it ("gone").
+const isPerishable = () => document.querySelector("[data-perishable]") !== null;
+
+function setStaleness(staleness) {
+  if (document.body.dataset.stale !== "gone") document.body.dataset.stale = staleness;
+}
+
 async function updatePage() {
-  let response;
+  let response, text;
   try {
-    response = await fetch(location.href);
+    response = await fetch(location.href, { signal: isPerishable() ? AbortSignal.timeout(CONFIRM_MS) : null });
+    text = await response.text();
   } catch {
+    setStaleness("lost");
     return showStatus("not connected", true);
   }
   if (response.status === 401) return location.reload();
-  if (!response.ok) return;
-  const fresh = new DOMParser().parseFromString(await response.text(), "text/html");
+  if (!response.ok) return setStaleness(response.status === 404 ? "gone" : "lost");
+  setStaleness("");
+  if (stream?.readyState === EventSource.OPEN) showStatus("live", false);
+  const fresh = new DOMParser().parseFromString(text, "text/html");
   announceNewRequests(fresh);
   for (const old of document.querySelectorAll("[data-live]")) {
     const now = fresh.getElementById(old.id);
@@ -119,6 +132,7 @@ function watch() {
     window.clearTimeout(timer);
     isStale = false;
   } else if (!stream) {
+    if (isPerishable()) refreshSoon();
     stream = new EventSource("/v1/events");
     stream.onopen = () => { showStatus("live", false); refreshSoon(); };
     stream.onmessage = refreshSoon;
