@@ -359,6 +359,14 @@ class EnrollmentQueries(Store):
             (host, key_hash),
         )
 
+    def find_newest_approval(self, host: str, method: str, source: str) -> ApprovalRow | None:
+        return self._fetch_row(
+            ApprovalRow,
+            f"{_SELECT_APPROVAL} WHERE host = ? AND method = ? AND source = ? "
+            "ORDER BY sequence DESC LIMIT 1",
+            (host, method, source),
+        )
+
     def count_pending_approvals(self) -> int:
         return self._fetch_int(_PENDING_COUNT)
 

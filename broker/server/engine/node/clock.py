@@ -1,6 +1,7 @@
 """Monitor this node's wall clock, warn about skew, and stop issuance when it is far off."""
 
 from broker.common.clock import boottime_ms
+from broker.common.errors import ClockSkewError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis, UnixSeconds
@@ -31,6 +32,26 @@ def is_clock_too_skewed_to_issue(node: NodeState, now: UnixSeconds) -> bool:
     """Return whether this machine's clock is too far off to sign certificates."""
     skew = node.clock.detect_skew(now, boottime_ms(), _get_median_peer_clock_offset(node, now))
     return skew is not None and skew.blocks_issuance
+
+
+def estimate_true_time(node: NodeState, at: Moment) -> UnixSeconds:
+    """Return the time by which to display dates: the clock's, less an error that stops issuance."""
+    skew = detect_local_clock_skew(node, at)
+    return UnixSeconds(at.now + skew.off_s) if skew and skew.blocks_issuance else at.now
+
+
+def require_trusted_clock(node: NodeState, at: Moment) -> None:
+    """Call this before rejecting a peer as expired, from which it would conclude it must rejoin.
+
+    Raises:
+        ClockSkewError: This machine's clock is too far off to tell.
+    """
+    skew = detect_local_clock_skew(node, at)
+    if skew is not None and skew.blocks_issuance:
+        raise ClockSkewError(
+            f"{node.host} cannot check certificates, because its clock may be wrong: {skew.reason}",
+            hint=f"set the clock of {node.host}",
+        )
 
 
 def has_evidence_of_clock_skew(node: NodeState, now: UnixSeconds) -> bool:

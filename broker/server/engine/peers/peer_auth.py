@@ -16,6 +16,7 @@ from broker.common.units import BACKDATE_S
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.logic.write_limits import RateQuota
+from broker.server.engine.node import clock
 from broker.server.engine.node.logic import revocations
 from broker.server.engine.node.state import NodeState
 from broker.server.ledger.rows import CertificateRow, MemberRow
@@ -48,6 +49,7 @@ def authorize_member(
         RevokedError: The member or the certificate is revoked.
         NotAMemberError: The certificate is unknown, does not match its serial, or has expired.
         NotPrimaryError: The certificate is unknown here, but the primary may know it.
+        ClockSkewError: The certificate's dates matter, and this node distrusts its clock.
     """
     try:
         return _verify_peer_against_roster(node, caller, peer)
@@ -221,6 +223,7 @@ def _verify_peer_against_roster(
                 hint=f"to enroll it as a host: certmesh invite create {guest.label}-node",
             )
         _reject_lost_namesake(node, peer)
+        clock.require_trusted_clock(node, caller)  # the exception below goes by dates
     if record is None and (known := _find_member_renewed_after_backup(node, caller, peer)):
         return known
     if record is None and not node.is_active_primary:
@@ -234,6 +237,7 @@ def _verify_peer_against_roster(
     member, certificate = record
     _reject_revoked_member_or_certificate(node, member, certificate)
     if certificate.not_after < caller.now:
+        clock.require_trusted_clock(node, caller)
         raise errors.NotAMemberError(
             f"the certificate of {member.host} has expired", hint="join again: certmesh join INVITE"
         )
@@ -288,6 +292,7 @@ def _verify_peer_is_ca_key_holder(
     node: NodeState, caller: Caller, peer: AuthenticatedPeer
 ) -> NodeEndpoint:
     if peer.not_after < caller.now:
+        clock.require_trusted_clock(node, caller)
         raise errors.NotAMemberError(
             f"the certificate of {peer.host} has expired", hint="renew it on that host"
         )

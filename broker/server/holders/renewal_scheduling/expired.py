@@ -20,6 +20,7 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.core.logic.lockout import get_source_lockout_key
+from broker.server.engine.node import clock
 from broker.server.engine.peers import peer_auth
 from broker.server.holders.renewal_scheduling import old_key, refusals
 from broker.server.holders.renewal_scheduling.handlers import renew_on_member_request
@@ -70,6 +71,7 @@ def renew_expired_certificate(
         raise
     try:
         old_key.require_trusted(renewal, member, certificate)
+        clock.require_trusted_clock(renewal.node, caller)
         _check_grace_period(mesh, caller, member, certificate)
         old_key.require_revocations_known(renewal, mesh.policy, certificate, caller.now)
     except errors.MeshError as error:

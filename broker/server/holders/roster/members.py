@@ -18,6 +18,7 @@ from broker.server.cluster.replication.long_poll import count_live_and_caught_up
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
+from broker.server.engine.node import clock
 from broker.server.engine.peers import gaps, peer_auth
 from broker.server.engine.peers.deployments import save_changed_reports
 from broker.server.engine.peers.presence import compute_possibly_online_timeout_s
@@ -112,11 +113,10 @@ def list_members(
     roster.node.require_key_holder_role()
     limit = max(1, min(request.limit, PAGE_MAX))
     page, next_after = _read_member_list_page(roster, caller, request, limit)
-    builder = MemberSummaryBuilder(roster, caller.now)
+    now = clock.estimate_true_time(roster.node, caller)
+    builder = MemberSummaryBuilder(roster, now)
     summaries = (builder.build_member_list_entry(row, certificate) for row, certificate in page)
-    matching = [
-        line for line in summaries if _member_matches_list_filters(line, request, caller.now)
-    ]
+    matching = [line for line in summaries if _member_matches_list_filters(line, request, now)]
     if request.order == "expiry":
         matching.sort(key=lambda line: line.survives_until or 0)
     return wire.MembersView(
@@ -189,7 +189,9 @@ def get_member(
     current = next((c for c in certificates if c.serial == member.current_serial), None)
     invite = roster.ledger.find_reusable_invite_of_member(member.member_id)
     return wire.MemberView(
-        member=build_member_summary(roster, member, current, caller.now),
+        member=build_member_summary(
+            roster, member, current, clock.estimate_true_time(roster.node, caller)
+        ),
         invite_id=invite.invite_id if invite else "",
         invite_pattern=invite.pattern if invite else "",
         ca_key=theft_reviews.get_custody(roster.ledger, member),

@@ -13,7 +13,7 @@ from broker.common.units import UnixSeconds
 from broker.server.cluster.replication.standbys import describe_standbys
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.peers import presence
-from broker.server.monitoring.health import hosts
+from broker.server.monitoring.health import hosts, unreachable_primary
 from broker.server.monitoring.health.finding import Finding, Notice, attach, delegate, list_notices
 from broker.server.monitoring.health.state import HealthState
 from broker.wire.failover import get_state_code
@@ -37,6 +37,7 @@ def combine(health: HealthState, found: list[Problem], at: Moment) -> list[Probl
     """Replace the problems that a silent primary, full disks or absent hosts cause."""
     if any(p.code == Code.PRIMARY_SILENT for p in found):
         found = [p for p in found if not _is_failure_to_reach_primary(p)]
+    found = unreachable_primary.absorb_effects(found)
     found = _absorb_failed_copies(health, found)
     found = absorb_renewals(health, found, at.now)
     offline = _list_offline_standbys(health, found, at)

@@ -22,6 +22,7 @@ from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_r
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
+from broker.server.engine.node import clock
 from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import absence, host_services, presence, standby_levels
 from broker.server.engine.peers.deployments import find_objections, list_watched_members
@@ -29,6 +30,7 @@ from broker.server.holders.roster.member_views import MemberSummaryBuilder, buil
 from broker.server.holders.roster.state import RosterState
 from broker.server.monitoring.health import hosts, removal
 from broker.wire import deployments
+from broker.wire.approval import SERVICE_METHOD
 from broker.wire.fact_levels import ROOT_KEY_LEVEL
 from broker.wire.ids import Service
 from broker.wire.node import MemberListEntry
@@ -54,7 +56,8 @@ def list_deployments(
         NotFoundError: This node knows no active member with the requested name.
     """
     limit = max(1, min(request.limit, HOSTS_MAX))
-    members = _list_members(roster, request, limit + 1, caller.now)
+    now = clock.estimate_true_time(roster.node, caller)
+    members = _list_members(roster, request, limit + 1, now)
     if request.host and not members:
         raise NotFoundError(
             f"there is no active host {request.host[:80]!r}", hint="certmesh status"
@@ -64,7 +67,7 @@ def list_deployments(
     for number, member in enumerate(members):
         if number == limit or size_bytes > PAGE_BYTES_MAX:
             return deployments.DeploymentsView(tuple(entries), members[number - 1].host)
-        of_member = list_of_member(roster.node, member, caller.now)
+        of_member = list_of_member(roster.node, member, now)
         entries += of_member
         size_bytes += len(msgspec.msgpack.encode(of_member))
     return deployments.DeploymentsView(tuple(entries))
@@ -200,7 +203,22 @@ def list_services(
     )
     if node.membership is not None and node.membership.member_id == member_id:
         entries = (_explain_pending_request(entry, reports[entry.name]) for entry in entries)
+    entries = (_drop_decided_request(node, entry, reports[entry.name]) for entry in entries)
     return [_apply_objections(node, member_id, entry, now) for entry in entries]
+
+
+def _drop_decided_request(
+    node: NodeState, entry: deployments.Deployment, report: deployments.DeploymentReport
+) -> deployments.Deployment:
+    """Disregard a report that waits for a decision which the host has yet to learn of."""
+    if entry.state != "waiting" or not report.approval_hint:
+        return entry
+    request = node.ledger.find_newest_approval(entry.name, SERVICE_METHOD, entry.host)
+    if request is None or request.state in {"pending", "expired"}:
+        return entry
+    return replace(
+        entry, state="unknown", step="", detail="", problem="", hint="", command="", advice=""
+    )
 
 
 def _explain_pending_request(

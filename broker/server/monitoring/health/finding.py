@@ -38,13 +38,15 @@ class Finding(HealthProblem, frozen=True):
 
     `is_delegated` leaves the alert to another one, or to the host, which has the same targets or
     is off. `effects` are the problems that this one stands for in the list. `awaits` names the
-    host that ends the problem by renewing, which it cannot do while it is absent.
+    host that ends the problem by renewing, which it cannot do while it is absent. `needs_ca` says
+    that only an answer of the CA is missing.
     """
 
     notices: tuple[Notice, ...] = ()
     is_delegated: bool = False
     effects: tuple["Finding", ...] = ()
     awaits: str = ""
+    needs_ca: bool = False
 
 
 def attach(problem: Problem, notices: Iterable[Notice], *, awaits: str = "") -> Finding:

@@ -10,8 +10,6 @@ from broker.common import rehearsal
 from broker.common.display.rejoin_hint import describe_rejection, format_rejoin_hint
 from broker.common.duration import format_duration_floor
 from broker.common.errors import StorageError
-from broker.common.settings.advertised_addresses import split_host_and_port
-from broker.common.settings.sections import ListenSettings
 from broker.common.units import UnixSeconds
 from broker.server.authority.keys import root_key
 from broker.server.authority.names import shared_names
@@ -47,6 +45,8 @@ from broker.server.monitoring.health import (
     service_grace,
     services,
     theft,
+    unreachable_primary,
+    wrong_clock,
 )
 from broker.server.monitoring.health.finding import Finding, Notice, attach, list_notices
 from broker.server.monitoring.health.state import HealthState
@@ -95,7 +95,7 @@ def collect(
     entries = roles.drop_awaiting_approval(health, overview)
     warnings.extend(services.iter_problems(health.node, entries, at.now))
     if removal.is_removed(health.node):
-        return list(removal.iter_relevant(warnings))
+        return wrong_clock.drop_effects(health, list(removal.iter_relevant(warnings)), at)
     if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover
         warnings = [p for p in warnings if p.code != ProblemCode.CA_ROLLOVER_UNFINISHED] + stolen
     if health.node.role == "primary":
@@ -121,6 +121,7 @@ def collect(
     known = {(problem.code, problem.subject) for problem in warnings}
     of_roles = roles.iter_problems(health, at)
     warnings.extend(p for p in of_roles if (p.code, p.subject) not in known)
+    warnings = wrong_clock.drop_effects(health, warnings, at)
     warnings = certificates.drop_effects_of_expiry(health, warnings)
     service_grace.track(health, list_notices(warnings), at)
     return causes.combine(health, warnings, at)
@@ -284,7 +285,7 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
     if election is None:
         return
     if election.phase is not Phase.SUSPECTING:
-        yield from _iter_unreachable_primary(health, at)
+        yield from unreachable_primary.iter_problems(health, at)
     elif not election.is_rejected_as_expired(at.now_ms):
         yield _describe_silent_primary(health, at)
     row = node.rollover()
@@ -324,7 +325,7 @@ def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
         text += f"; failover is blocked: {election.withheld}"
     unready = election.explain_unready_standby(node.get_election_inputs())
     needs_lease = health.ledger.is_shared and health.settings.failover.mode != "manual"
-    action, remedy = _advise_new_address(health), ""
+    action, remedy = unreachable_primary.advise_new_address(health), ""
     if get_state_code(unready) == "lagging":
         remedy = f"{causes.PROMOTE} --force"
         choice = recovery_reviews.describe_forced_takeover(node)
@@ -333,31 +334,6 @@ def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
         remedy = causes.PROMOTE
         action = Action(remedy, advice=f"{action.text}; if it is really down")
     return build_problem(ProblemCode.PRIMARY_SILENT, text, action, remedy=remedy)
-
-
-def _iter_unreachable_primary(health: HealthState, at: Moment) -> Iterator[Problem]:
-    """Warn if this node cannot reach the primary, even if others pass on its heartbeats."""
-    node, primary = health.node, health.node.get_remote_primary_endpoint()
-    if primary is None or node.role == "primary" or node.get_membership_rejection_reason():
-        return
-    silent_s = (at.now_ms - node.mesh_view.answered_ms.get(primary.host, at.now_ms)) // 1000
-    # In a large mesh, the primary asks for heartbeats that are more than one grace period apart.
-    if silent_s > max(2 * health.settings.failover.grace.s, compute_heartbeat_timeout_s(node)):
-        yield build_problem(
-            ProblemCode.PRIMARY_UNREACHABLE,
-            f"the primary {primary.host} has not answered for {format_duration_floor(silent_s)}, "
-            f"so this host may miss renewals and revocations",
-            _advise_new_address(health),
-            primary.host,
-        )
-
-
-def _advise_new_address(health: HealthState) -> Action:
-    primary = health.node.get_remote_primary_endpoint()
-    default_port = split_host_and_port(ListenSettings().mesh)[1]
-    port = f":{primary.mesh_port}" if primary and primary.mesh_port != default_port else ""
-    command = f"certmesh config set discovery.peers ADDRESS{port}"
-    return Action(command, advice="start it, or if it has a new address")
 
 
 def find_key_holders_not_answering(health: HealthState, at: Moment) -> dict[str, int]:

@@ -6,6 +6,8 @@ that is open stays open until the service is seen to work. `service_grace` delay
 
 from collections.abc import Iterable, Iterator
 
+from msgspec.structs import replace
+
 from broker.common.display.health import describe_deployment
 from broker.common.units import UnixSeconds
 from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_report
@@ -59,7 +61,15 @@ def iter_problems(
             code = Code.SSH_HOST_SETUP
             notices = (Notice("ssh.failing", member_id, host, entry.detail, delay_ms=SSH_DELAY_MS),)
         awaits = host if _needs_renewal(node, member_id, entry, now) else ""
-        yield attach(describe_deployment(code, entry), notices, awaits=awaits)
+        finding = attach(describe_deployment(code, entry), notices, awaits=awaits)
+        yield replace(finding, needs_ca=_needs_ca(entry))
+
+
+def _needs_ca(entry: Deployment) -> bool:
+    """A service that has failed to get its first certificate was refused, and does not wait."""
+    if entry.step != "issue" or entry.source:
+        return False
+    return entry.state == "waiting" or (entry.state == "failed" and bool(entry.serial))
 
 
 def _choose_code(entry: Deployment) -> Code:

@@ -16,6 +16,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.server.engine.core.caller import Moment
+from broker.server.engine.node import clock
 from broker.server.monitoring.health import causes, findings
 from broker.server.monitoring.health.finding import Finding, Notice, attach, list_notices
 from broker.server.monitoring.health.outage import build_outage_tolerance_view
@@ -36,7 +37,8 @@ class HealthVerdict(NamedTuple):
     `sources` are the other key holders whose findings are included. `notices` are the alerts that
     have events of their own, and `delegated` the codes and subjects that need none from here.
     `omitted_notices` are those of some hosts that a full list has no room for. `effects` are
-    the problems that a listed one stands for.
+    the problems that a listed one stands for. Unless the node `trusts_clock`, some problems are
+    not judged, so the absence of one does not end its alert.
     """
 
     problems: tuple[HealthProblem, ...]
@@ -48,6 +50,7 @@ class HealthVerdict(NamedTuple):
     delegated: frozenset[tuple[str, str]] = frozenset()
     omitted_notices: tuple[Notice, ...] = ()
     effects: tuple[HealthProblem, ...] = ()
+    trusts_clock: bool = True
 
 
 def assess(health: HealthState, at: Moment) -> HealthVerdict:
@@ -58,8 +61,9 @@ def assess(health: HealthState, at: Moment) -> HealthVerdict:
     """
     node = health.node
     mesh = node.get_mesh_row() if node.role in {"primary", "standby"} else None
-    outage = build_outage_tolerance_view(health, mesh, at.now) if mesh is not None else None
-    deployments = findings.list_deployment_overview(health, at.now)
+    now = clock.estimate_true_time(node, at)
+    outage = build_outage_tolerance_view(health, mesh, now) if mesh is not None else None
+    deployments = findings.list_deployment_overview(health, now)
     found = findings.collect(health, outage, deployments, at)
     received = _get_received(health) if mesh is not None else {}
     primary = node.get_remote_primary_endpoint()
@@ -80,6 +84,7 @@ def assess(health: HealthState, at: Moment) -> HealthVerdict:
         list_notices(found),
         frozenset((p.code, p.subject) for p in (*detailed, *effects) if p.is_delegated),
         effects=tuple(map(_complete, effects)),
+        trusts_clock=now == at.now,
     )
 
 
@@ -119,7 +124,9 @@ def assess_if_due(health: HealthState, at: Moment) -> HealthVerdict | None:
     try:
         verdict = assess(health, at)
         is_full = health.node.role == "primary" and len(verdict.problems) > PROBLEMS_MAX
-        omitted = findings.collect_next_page(health, at.now) if is_full else ()
+        omitted = (
+            findings.collect_next_page(health, at.now) if is_full and verdict.trusts_clock else ()
+        )
         return verdict._replace(omitted_notices=list_notices(omitted))
     except StorageError:
         raise

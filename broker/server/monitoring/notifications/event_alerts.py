@@ -59,7 +59,8 @@ def update(
         known = stored.get((notice.event, notice.about))
         if known is None or known.mark != notice.mark or known.step < notice.step:
             _raise(notifications, batch, notice, at, is_new=known is None)
-    _resolve_absent(notifications, batch, stored.values(), listed.keys() | omitted.keys(), at)
+    if verdict.trusts_clock:
+        _resolve_absent(notifications, batch, stored.values(), listed.keys() | omitted.keys(), at)
 
 
 def _list_due(

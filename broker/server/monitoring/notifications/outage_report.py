@@ -20,6 +20,7 @@ from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Moment
 from broker.server.ledger.ledger import Ledger
+from broker.server.monitoring.health import unreachable_primary
 from broker.server.monitoring.notifications import outbox
 from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import NotificationState
@@ -159,7 +160,7 @@ def _report_if_due(
         f"{format_duration_floor(silent_ms // 1000)}",
         detail=f"{node.host} gets no answer from it, and there is no standby",
         impact="Nothing is issued, renewed or revoked. Certificates work until they expire.",
-        hint=f"start {primary.host}; if it is lost, {_describe_first_step(notifications)}",
+        hint=unreachable_primary.advise_rebuild(notifications.health, primary.host),
     )
     _queue(notifications, batch, notice, _list_recipients(notifications))
     return replace(memory, notice_id=notice.notice_id, primary=primary.host)
@@ -179,17 +180,6 @@ def _get_delay_ms(notifications: NotificationState) -> int:
     if lent is not None and grace_ms == HealthSettings().grace.ms:
         grace_ms = lent.grace_ms
     return max(grace_ms, 2 * settings.failover.grace.ms)
-
-
-def _describe_first_step(notifications: NotificationState) -> str:
-    node, lent = notifications.node, lent_targets.get(notifications.health.sharing)
-    if node.own_copies is not None and node.own_copies.held:
-        keeper = node.host
-    elif lent is not None and lent.keepers:
-        keeper = lent.keepers[0]
-    else:
-        return "find your newest backup and the recovery kit, and restore it on a new machine"
-    return f"rebuild it from the newest backup; on {keeper}: certmesh backup list"
 
 
 def _announce_recovery(

@@ -75,7 +75,7 @@ def _find_gone(
     node: NodeState, unlisted: Sequence[AlertRow], verdict: HealthVerdict, at: Moment
 ) -> set[str]:
     """Return the subjects of the alerts whose problems are known to be over."""
-    if not unlisted:
+    if not unlisted or not verdict.trusts_clock:
         return set()
     # The silence of a key holder does not show that its problems are over.
     silent = node.get_other_key_holder_endpoints().keys() - verdict.sources

@@ -14,6 +14,7 @@ from broker.server.cluster.replication.standbys import describe_standbys
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import ALL_SERVICES, handler
+from broker.server.engine.node import clock
 from broker.server.engine.node.endpoints import get_mesh_domain, get_primary_endpoint
 from broker.server.engine.node.state import MembershipRejection
 from broker.server.engine.peers import standby_levels
@@ -136,13 +137,14 @@ def _build_status_view(
     status: StatusState, caller: Caller, node: wire.NodeView, limit: int
 ) -> wire.StatusView:
     mesh = status.node.get_mesh_row() if status.node.role in {"primary", "standby"} else None
-    own = build_local_node_summary(status.roster, caller.now)
+    now = clock.estimate_true_time(status.node, caller)
+    own = build_local_node_summary(status.roster, now)
     members: tuple[wire.MemberListEntry, ...] = (own,) if own is not None else ()
     count, survives_until = len(members), get_own_survival_time(status, own)
     health = verdict.assess(status, caller)
     if health.outage is not None:
         rows = status.ledger.list_members_page("", min(limit, STATUS_MEMBERS_MAX))
-        formatter = MemberSummaryBuilder(status.roster, caller.now)
+        formatter = MemberSummaryBuilder(status.roster, now)
         members = tuple(
             formatter.build_member_list_entry(row, certificate) for row, certificate in rows
         )
@@ -151,7 +153,7 @@ def _build_status_view(
     pending = status.ledger.count_pending_approvals() if mesh is not None else 0
     primary = status.node.get_remote_primary_endpoint()
     problems = verdict.limit(health.problems)
-    standbys = describe_standbys(status.replication, caller.now_ms, caller.now) if mesh else ()
+    standbys = describe_standbys(status.replication, caller.now_ms, now) if mesh else ()
     features = {
         "ssh": is_ssh_in_use(status.node),
         "sign-in": mesh is not None and status.ledger.get_login_config() is not None,
@@ -165,19 +167,19 @@ def _build_status_view(
         warnings=list_texts(p for p in problems if _is_in_warnings(status, p, standbys)),
         survives_until=survives_until,
         own=own,
-        now=caller.now,
+        now=now,
         standbys=standbys,
         outage=health.outage,
-        guests=_build_guests_summary(status, caller) if mesh is not None else None,
-        devices=_build_devices_summary(status, caller) if mesh is not None else None,
+        guests=_build_guests_summary(status, now) if mesh is not None else None,
+        devices=_build_devices_summary(status, now) if mesh is not None else None,
         unreachable=tuple(findings.find_key_holders_not_answering(status, caller)),
         deployments=health.deployments,
         scope=health.scope,
         problems=problems,
         root_key_note=root_key.format_reminder(status.authority),
-        takeover=takeover.predict(status, standbys, caller.now) if mesh is not None else None,
+        takeover=takeover.predict(status, standbys, now) if mesh is not None else None,
         unshared=feature_reports.list_unshared(status.sharing) if mesh is not None else (),
-        backup_copies=copy_status.describe(status.backups, caller.now)
+        backup_copies=copy_status.describe(status.backups, now)
         if status.node.is_active_primary
         else None,
         kept_backup_at=max((c.created_at for c in status.backups.keeper.held), default=None),
@@ -189,21 +191,21 @@ def _build_status_view(
     )
 
 
-def _build_guests_summary(status: StatusState, caller: Caller) -> wire.GuestsSummary | None:
+def _build_guests_summary(status: StatusState, now: UnixSeconds) -> wire.GuestsSummary | None:
     count = status.ledger.count_guests()
     if not count:
         return None
-    first = next(iter(list_certificates_in_use(status.node, caller.now, 1)), None)
+    first = next(iter(list_certificates_in_use(status.node, now, 1)), None)
     if first is None:
         return wire.GuestsSummary(count)
     return wire.GuestsSummary(count, first.holder, UnixSeconds(first.not_after))
 
 
-def _build_devices_summary(status: StatusState, caller: Caller) -> wire.GuestsSummary | None:
+def _build_devices_summary(status: StatusState, now: UnixSeconds) -> wire.GuestsSummary | None:
     count = status.ledger.count_devices()
     if not count:
         return None
-    rows = status.ledger.list_guest_certs_by_expiry(caller.now, EXPIRIES_SCANNED)
+    rows = status.ledger.list_guest_certs_by_expiry(now, EXPIRIES_SCANNED)
     first = next((row for row in rows if row.kind is not HolderKind.SERVICE), None)
     if first is None:
         return wire.GuestsSummary(count)

@@ -29,7 +29,7 @@ from broker.wire.approval import (
     ListApprovals,
 )
 from broker.wire.base import Ack
-from broker.wire.deployments import DeploymentReport
+from broker.wire.deployments import DeploymentReport, DeploymentsView, ListDeployments
 from broker.wire.guests import (
     AuthorizeServiceCertificate,
     ChangeGuestNames,
@@ -249,7 +249,7 @@ def list_problem_codes(mesh: InProcessMesh, report: DeploymentReport) -> list[st
     view = mesh.primary().ask(Service.CONSOLE, GetStatus(), StatusView)
     codes = sorted(p.code for p in view.problems if p.code.startswith(("approval.", "service.")))
     in_doctor = list(check_deployments(Mock(status=view)))
-    assert len(in_doctor) == codes.count("service.waiting")
+    assert len(in_doctor) == sum(code.startswith("service.") for code in codes)
     return codes
 
 
@@ -259,6 +259,22 @@ def test_pending_request_is_one_problem(pair: InProcessMesh) -> None:
     assert list_problem_codes(pair, waiting) == ["approval.pending"]
     decide(pair, request)
     assert list_problem_codes(pair, waiting) == ["service.waiting"]
+
+
+@pytest.mark.parametrize("approve", [True, False])
+@pytest.mark.parametrize("step", ["issue", ""])
+def test_decided_request_does_not_come_back_in_the_hosts_old_report(pair, step, approve):
+    request = file_request(pair, WIKI)
+    waiting = DeploymentReport("wiki", "unknown", step, "x", verdict="waiting", approval_hint="y")
+    assert list_problem_codes(pair, waiting) == ["approval.pending"]
+    decide(pair, request, yes=approve)
+    assert list_problem_codes(pair, waiting) == []
+    listed = pair.primary().ask(Service.CONSOLE, ListDeployments(host="birch"), DeploymentsView)
+    assert [(e.state, e.problem) for e in listed.deployments if e.name == "wiki"] == [
+        ("unknown", "")
+    ]
+    failed = DeploymentReport("wiki", "unknown", "issue", "denied", verdict="failed")
+    assert list_problem_codes(pair, failed) == ["service.failed"]
 
 
 @pytest.mark.parametrize(
