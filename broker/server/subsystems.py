@@ -31,7 +31,7 @@ from broker.server.cluster.audit.state import AuditState
 from broker.server.cluster.backup import keeper, offers, rehearsal
 from broker.server.cluster.backup.state import BackupState
 from broker.server.cluster.failover import fencing, replacement_poll
-from broker.server.cluster.failover.handover import resign_as_primary
+from broker.server.cluster.failover.handover import prepare_for_broker_restart, resign_as_primary
 from broker.server.cluster.failover.post_restore import load_post_restore_state
 from broker.server.cluster.failover.role import restore_election_from_saved_state
 from broker.server.cluster.failover.state import FailoverState
@@ -243,6 +243,7 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     subsystems.processes.grant_of = partial(find_active_remote_worker_grant, subsystems.renewal)
     subsystems.processes.has_guest_probes = lambda: bool(subsystems.guests.probes.checks)
     subsystems.processes.restart_locks_ca = partial(would_restart_lock_ca, subsystems.authority)
+    subsystems.processes.before_broker_restart = partial(prepare_for_broker_restart, failover)
     subsystems.processes.work = work_sources.map_by_service(
         subsystems.enrollment, subsystems.renewal, subsystems.acme, subsystems.notifications
     )

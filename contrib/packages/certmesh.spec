@@ -55,11 +55,13 @@ cat /var/lib/certmesh.removed/keys >&2 || :
 # Only now are the files of the old version gone.
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
+    was_active=
     if systemctl --quiet is-active certmesh.service; then
+        was_active=yes
         /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.upgrade || :
     fi
     systemctl try-restart certmesh.service
-    if systemctl --quiet is-active certmesh.service; then
+    if [ -n "$was_active" ]; then
         /usr/lib/certmesh/bin/python3 -I -m broker.cli.service.upgrade --wait || :
     fi
     for unit in certmesh-deploy.socket certmesh.timer; do

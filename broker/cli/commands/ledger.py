@@ -6,6 +6,7 @@ import msgspec
 from broker.cli.commands.up import start_node, stop_for_restart, wait_until_ready
 from broker.cli.context import CLIContext
 from broker.cli.node import subprocesses
+from broker.cli.node.reload import restart_would_lock_ca
 from broker.cli.node.settings_file import add_toml_key, read_settings_text, remove_toml_key
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.settings_storage import write_settings_file
@@ -76,9 +77,11 @@ def _confirm_failover_risk(ctx: CLIContext) -> None:
     ready = [one.host for one in view.lines if one.state == "ready" and one.host != view.host]
     if not ready:
         return
+    is_certain = view.primary == view.host and restart_would_lock_ca(ctx.create_api_client())
+    verb = "will" if is_certain else "may"
     ctx.screen.warn(
         ProblemCode.LEDGER_FAILOVER_POSSIBLE,
-        f"{', '.join(ready)} may become primary while this node is stopped, and changes made "
+        f"{', '.join(ready)} {verb} become primary while this node is stopped, and changes made "
         "there would not be migrated; stop them first with: certmesh down",
     )
     if ctx.is_interactive:

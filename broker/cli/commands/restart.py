@@ -25,9 +25,9 @@ from broker.wire.problems import ProblemCode
 def restart(ctx: CLIContext, *, names: tuple[str, ...]) -> int:
     """Restart the node, or some of its programs.
 
-    A primary keeps its role, whereas `certmesh down` hands it to a standby. Programs restart one at
-    a time, or all together after an upgrade or a change of `pool.share_memory`. A stopped node is
-    started. Nothing is stopped if the settings are invalid.
+    A primary keeps its role, unless the restart locks the CA key and a standby is ready. Programs
+    restart one at a time, or all together after an upgrade or a change of `pool.share_memory`. A
+    stopped node is started. Nothing is stopped if the settings are invalid.
     """
     started_ms = boottime_ms()
     if ctx.paths.timer.exists():

@@ -1,7 +1,6 @@
 """`certmesh up` and `certmesh down`: start and stop this node's processes."""
 
 import os
-import select
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import NoReturn
@@ -12,29 +11,25 @@ from broker.cli import settings_backup
 from broker.cli.commands.logs import fork_log_follower
 from broker.cli.context import CLIContext
 from broker.cli.doctor.files import restrict_exposed_secrets
-from broker.cli.node import primary_change_messages, supervisord_conf
+from broker.cli.node import handover, primary_change_messages, supervisord_conf
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import apply_file_ownership, check_process_users_match_settings
 from broker.cli.node.first_start import wait_until_node_belongs_to_mesh
 from broker.cli.node.home import ensure_runtime_directories, reject_read_only_directories
 from broker.cli.node.readiness import (
     NodeReadiness,
-    check_readiness,
-    choose_log_to_show_after_timeout,
 )
 from broker.cli.node.reload import update_broker_settings
-from broker.cli.node.subprocesses import read_log_tail
 from broker.cli.node.supervisor import Supervisor, build_supervisord_environment
 from broker.cli.node.timer import leave_timer_mode
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.service import control
-from broker.cli.service.unit import SystemdUnit
+from broker.cli.service import control, startup
 from broker.cli.ssh import guard
 from broker.cli.terminal.exit_status import NotReadyError
 from broker.cli.terminal.progress import show_progress
 from broker.common.clock import boottime_ms
 from broker.common.duration import format_duration
-from broker.common.errors import ConflictError, DeadlineError, InternalError, MeshError
+from broker.common.errors import ConflictError, InternalError, MeshError
 from broker.common.runtime import restart_note
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.process_handle import ProcessHandle
@@ -44,10 +39,7 @@ from broker.common.text import abbreviate_list
 from broker.wire.problems import ProblemCode
 from broker.wire.watchdog import get_service_names_for_process_groups
 
-START_TIMEOUT_MS = 60_000
 STOP_TIMEOUT_MS = 60_000
-POLL_INTERVAL_MS = 100
-"""Programs take seconds to start, so this interval adds no noticeable delay."""
 
 
 @click.command(cls=CommandWithGlobalOptions)
@@ -185,38 +177,7 @@ def _sync_processes_with_settings(ctx: CLIContext, supervisor: Supervisor) -> bo
 def _wait_for_readiness(ctx: CLIContext, supervisor: Supervisor) -> NodeReadiness:
     """Wait behind a spinner, or with -v print what is missing whenever that changes."""
     with nullcontext() if ctx.verbose else show_progress("starting the node"):
-        return _poll_until_ready(ctx, supervisor)
-
-
-def _poll_until_ready(ctx: CLIContext, supervisor: Supervisor) -> NodeReadiness:
-    deadline = boottime_ms() + ctx.get_timeout_ms_or_default(START_TIMEOUT_MS)
-    api, last_missing = ctx.create_api_client(), ""
-    sleeper, unit = select.poll(), control.find_installed_systemd_unit(ctx.home)
-    while True:
-        readiness = check_readiness(supervisor, api, ctx.settings)
-        if not readiness.waiting_for:
-            return readiness
-        if unit is not None and not readiness.programs and supervisor.find_process() is None:
-            control.raise_if_unit_failed(unit)
-        if ctx.verbose and readiness.waiting_for != last_missing:
-            last_missing = readiness.waiting_for
-            ctx.screen.print_note(f"waiting for {last_missing}")
-        if boottime_ms() > deadline:
-            raise _build_startup_timeout_error(ctx, readiness, unit)
-        sleeper.poll(POLL_INTERVAL_MS)
-
-
-def _build_startup_timeout_error(
-    ctx: CLIContext, readiness: NodeReadiness, unit: SystemdUnit | None
-) -> DeadlineError:
-    """Build the startup timeout error, with a pointer to the relevant log or unit."""
-    if unit is not None and not readiness.programs:
-        return DeadlineError(f"{unit.name} did not start", hint=f"systemctl status {unit.name}")
-    log = choose_log_to_show_after_timeout(ctx.paths, readiness.blocking_log)
-    return DeadlineError(
-        f"timed out waiting for {readiness.waiting_for}\n{read_log_tail(log)}",
-        hint=f"see {log}, or wait longer with --timeout",
-    )
+        return startup.poll_until_ready(ctx, supervisor)
 
 
 def _print_node_started(
@@ -288,7 +249,8 @@ def stop_node(ctx: CLIContext) -> bool:
 
 
 def stop_for_restart(ctx: CLIContext) -> bool:
-    """Stop the node as `stop_node` does, but without giving up its role."""
+    """Stop the node as `stop_node` does, but keep its role if it will be able to sign."""
+    handover.step_down_if_restart_locks(ctx)
     with restart_note.posted(ctx.paths):
         return _stop_processes(ctx)
 

@@ -6,7 +6,7 @@ import msgspec
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.node import reload_plan, settings_link, supervisord_conf
+from broker.cli.node import handover, reload_plan, settings_link, supervisord_conf
 from broker.cli.node.build_id import compute_build_id
 from broker.cli.node.file_ownership import check_process_users_match_settings
 from broker.cli.node.supervisor import Supervisor
@@ -107,6 +107,9 @@ def apply_reload(ctx: CLIContext, supervisor: Supervisor, plan: ReloadResult) ->
     Raises:
         InternalError: A program did not come back in time.
     """
+    restarted = {*(entry.program.group for entry in plan.stale), *plan.reconfigured}
+    if reload_plan.BROKER in restarted:
+        handover.step_down_if_restart_locks(ctx)
     deadline_ms = Millis(boottime_ms() + ctx.get_timeout_ms_or_default(RELOAD_TIMEOUT_MS))
     update_broker_settings(ctx)
     supervisord_conf.write_supervisord_conf(ctx.paths, ctx.settings)

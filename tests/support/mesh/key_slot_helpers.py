@@ -158,3 +158,9 @@ def add_peer_key_slot(mesh: InProcessMesh, owner: str, peer: str) -> str:
     assert finish_background_job(node.broker) == []
     _, deferred = exchange_key_shares(mesh, node)
     return unwrap_single_reply(deferred, KeySlotChangeReply).slot_id
+
+
+def remove_credential_slot(broker: InProcessBroker) -> None:
+    """Leave only the passphrase, so that the CA is locked after a restart."""
+    slot_id = get_newest_key_slot_id(broker, "credential")
+    send_key_slot_request(broker, make_remove_key_slot_request(slot_id))

@@ -12,7 +12,7 @@ from contrib.packages.targets import CHECKOUT
 from tests.support.environment import ORIGINAL
 from tests.support.packaging.debian_package import install_certmesh, needs_debian_host
 from tests.support.polling import eventually
-from tests.system.packaging.home import Home
+from tests.system.packaging.home import PASSPHRASE, Home
 
 pytestmark = needs_debian_host
 
@@ -29,10 +29,10 @@ systemctl start systemd-logind user@$(id -u ann)
 class Pair:
     """The primary atlas and the standby birch, whose grace period outlasts the test."""
 
-    def __init__(self, site, prefix=""):
+    def __init__(self, site, prefix="", init="certmesh init home --profile just-me --yes"):
         self.site, self._prefix = site, prefix
         self._numbers = count()
-        self.run("certmesh init home --profile just-me --yes")
+        self.run(init)
         self.run("certmesh config set failover.grace 10m")
         self.run("certmesh up --timeout 3m")
         site.add_machine("birch")
@@ -103,6 +103,35 @@ def test_user_unit_keeps_the_role_until_it_is_stopped(site):
     pair.check_role_is_kept(lambda: pair.run("systemctl --user restart certmesh"))
     pair.run("systemctl --user stop certmesh")
     pair.wait_for_handover()
+
+
+def test_primary_that_will_be_locked_hands_over_before_each_kind_of_restart(site):
+    secret = "--passphrase-file /var/lib/certmesh-secret"
+    site.add_machine("atlas")
+    site.sh("atlas", f"echo '{PASSPHRASE}' >/var/lib/certmesh-secret")
+    pair = Pair(site, init=f"certmesh init home --profile just-me --yes {secret}")
+    pair.run(f"certmesh ca slot remove credential --yes {secret}")
+    for restart in (
+        lambda: pair.run("certmesh restart"),
+        lambda: pair.run("systemctl restart certmesh.service"),
+        lambda: install_certmesh(site.hosts["atlas"]),
+    ):
+        restart()
+        pair.wait_for_handover()
+        pair.run(f"certmesh up --timeout 3m; certmesh ca unlock {secret}")
+        eventually(lambda: "ready" in pair.run("certmesh standby list || true"), within_s=120)
+        eventually(lambda: pair.ask("standby promote --yes").get("code") is None, within_s=120)
+        eventually(lambda: pair.ask("status")["node"]["role"] == "primary", within_s=60)
+        pair.wait_for_standby()
+
+
+def test_upgrade_succeeds_but_says_why_the_node_does_not_start(site):
+    site.add_machine("atlas")
+    site.sh("atlas", "certmesh init home --profile just-me --yes; certmesh up --timeout 3m")
+    site.sh("atlas", "printf '[no_such_section]\\nkey = 1\\n' >>/var/lib/certmesh/certmesh.toml")
+    printed = site.sh("atlas", "/var/lib/dpkg/info/certmesh.postinst configure 0.6.0 2>&1")
+    assert "no_such_section" in printed
+    assert "certmesh up" in printed
 
 
 def test_upgrade_from_a_unit_without_exec_stop_keeps_the_role(site, tmp_path):

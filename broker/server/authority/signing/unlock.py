@@ -110,6 +110,15 @@ def would_restart_lock_ca(authority: AuthorityState) -> bool:
     return not any(slot.kind in UNATTENDED_SLOT_KINDS for slot in slots)
 
 
+def will_start_locked(authority: AuthorityState) -> bool:
+    """Like `would_restart_lock_ca`, but also read the credential file if all depends on it."""
+    vault = authority.keys.vault
+    kinds = {slot.kind for slot in vault.sealed.slots} if vault else set()
+    if kinds & UNATTENDED_SLOT_KINDS == {"credential"}:
+        return describe_credential_problem(authority) is not None
+    return would_restart_lock_ca(authority)
+
+
 def describe_credential_problem(authority: AuthorityState) -> Problem | None:
     """Describe why the credential file is unusable and how to fix it; None if it is fine."""
     vault = authority.keys.vault

@@ -9,6 +9,7 @@ from broker.common.runtime import restart_note
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis
+from broker.server.authority.signing.unlock import will_start_locked
 from broker.server.cluster.failover.gossip import sign_next_leader_heartbeat
 from broker.server.cluster.failover.reachability import (
     explain_faulty_standby,
@@ -30,6 +31,8 @@ HANDOVER_TIMEOUT_MS = 2_000
 
 After that, the entry reaches the successor through a merge.
 """
+RESTART_DELAY_MS = HANDOVER_TIMEOUT_MS + 3_000
+"""By then, the successor has also received the final heartbeat."""
 
 
 def has_prolonged_write_failure(failover: FailoverState, now_ms: Millis) -> bool:
@@ -115,24 +118,46 @@ def finish_handover(failover: FailoverState, batch: Batch, now_ms: Millis) -> No
         resign_as_primary(failover, batch, handover.successor, now_ms)
 
 
+def _find_successor(failover: FailoverState, now_ms: Millis) -> str:
+    """Return the standby that this node can hand over to now, or ""."""
+    node, election = failover.node, failover.node.election
+    if election is None or not node.is_active_primary:
+        return ""
+    if election.write_blocker(node.get_election_inputs(), now_ms):
+        return ""
+    return next(iter(list_ready_standbys(failover, now_ms)), "")
+
+
+def _find_successor_for_restart(failover: FailoverState, now_ms: Millis) -> str:
+    """A primary keeps its role through a restart, unless it would then be unable to sign."""
+    return _find_successor(failover, now_ms) if will_start_locked(failover.authority) else ""
+
+
+def prepare_for_broker_restart(failover: FailoverState, batch: Batch, now_ms: Millis) -> Millis:
+    """Hand over if the broker would come back locked, and return when it may be restarted."""
+    if not (successor := _find_successor_for_restart(failover, now_ms)):
+        return now_ms
+    start_handover(failover, batch, successor, "the restart locks the CA key", now_ms)
+    return Millis(now_ms + RESTART_DELAY_MS)
+
+
 def prepare_for_shutdown(failover: FailoverState, batch: Batch, now_ms: Millis) -> str:
-    """Announce the stop and hand over, unless this is a restart. Return the successor, or "".
+    """Announce the stop and hand over, unless the role outlasts it. Return the successor, or "".
 
     This runs when supervisord begins to shut down. The failover worker, which it stops after all
     other workers, is woken to deliver the role report.
     """
     node, election = failover.node, failover.node.election
     if not node.shutdown:
-        node.set_shutdown("restart" if restart_note.take(failover.paths) else "stop")
+        is_restart = restart_note.take(failover.paths)
+        keeps_role = is_restart and not _find_successor_for_restart(failover, now_ms)
+        node.set_shutdown("restart" if keeps_role else "stop")
     if node.shutdown == "restart" or election is None or node.role == "member":
         return ""
     if not failover.ledger.is_shared:  # a lease needs no witness, and the database may be down
         election.record_own_stop(node.get_election_inputs(), now_ms)
     batch.publish(RoleChanged(node.role, node.term))
-    successor = ""
-    if node.is_active_primary and not election.write_blocker(node.get_election_inputs(), now_ms):
-        successor = next(iter(list_ready_standbys(failover, now_ms)), "")
-    if successor:
+    if successor := _find_successor(failover, now_ms):
         resign_as_primary(failover, batch, successor, now_ms)
     save_election_state_if_changed(failover, batch)
     return successor

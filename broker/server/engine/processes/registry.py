@@ -132,7 +132,10 @@ def queue_process_restart(
     if line.state == "STOPPING":
         raise errors.ConflictError(f"{request.process} is being stopped", hint="certmesh ps")
     restart = watchdog.PendingProcessRestart(line.program, line.pid, request.operator)
-    processes.restarts.add(restart, caller.request_id, caller.now_ms)
+    start_ms = caller.now_ms
+    if line.program == "broker":
+        start_ms = processes.before_broker_restart(batch, caller.now_ms)
+    processes.restarts.add(restart, caller.request_id, start_ms)
     batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)
     return Ack()
 

@@ -13,6 +13,7 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 
 from broker.common.errors import BusyError
+from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.logic.remote_grant import GrantLookup, null_worker_grant_lookup
@@ -171,6 +172,7 @@ class ProcessRegistry(Subsystem):
         grant_of: Looks up the current grant of a CURVE key.
         has_guest_probes: Returns whether this node has guests to probe.
         restart_locks_ca: Returns whether a restarted broker could not unlock the CA again.
+        before_broker_restart: Prepares a requested restart, and returns when it may begin.
         is_reporter: Whether this member holds alert targets to report the CA's failure.
         once_needed: The on-demand programs that the settings have needed since the broker started.
         remote_port: The state of the listener for remote workers.
@@ -188,6 +190,7 @@ class ProcessRegistry(Subsystem):
     grant_of: GrantLookup = null_worker_grant_lookup
     has_guest_probes: Callable[[], bool] = bool
     restart_locks_ca: Callable[[], bool] = bool
+    before_broker_restart: Callable[[Batch, Millis], Millis] = lambda _batch, now_ms: now_ms
     remote_port: RemoteListenerState = msgspec.field(default_factory=RemoteListenerState)
     remote_renewals: Counter[str] = msgspec.field(default_factory=Counter)
     once_needed: set[Service] = msgspec.field(default_factory=set)

@@ -1,15 +1,17 @@
 """A broker finds the restart note when it is being restarted, and at no other stop."""
 
 import runpy
-import socket
 import sys
-import threading
+from functools import partial
+from itertools import count
 
 import pytest
 
 from broker.cli.commands import up
 from broker.cli.context import CLIContext
-from broker.cli.service import control
+from broker.cli.node.readiness import NodeReadiness
+from broker.cli.node.supervisor import SupervisedProgram, Supervisor
+from broker.cli.service import control, startup
 from broker.common.clock import boottime_ms
 from broker.common.errors import InternalError
 from broker.common.runtime import restart_note
@@ -27,24 +29,45 @@ def test_package_upgrade_leaves_a_note_that_counts_once(
     ctx: CLIContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("broker.cli.context.SYSTEM_HOME", ctx.home)
+    monkeypatch.delitem(sys.modules, "broker.cli.service.upgrade", raising=False)
     runpy.run_module("broker.cli.service.upgrade", run_name="__main__")
     assert restart_note.take(ctx.paths)
     assert not restart_note.take(ctx.paths)
 
 
-def test_package_upgrade_waits_until_the_node_is_back(
-    ctx: CLIContext, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def wait_after_upgrade(ctx, monkeypatch, capsys) -> str:
+    """Run the package's last step, and return what it prints."""
     monkeypatch.setattr("broker.cli.context.SYSTEM_HOME", ctx.home)
     monkeypatch.setattr(sys, "argv", ["upgrade", "--wait"])
-    ctx.paths.api_socket.parent.mkdir(parents=True, exist_ok=True)
-    with socket.socket(socket.AF_UNIX) as console:
-        console.bind(str(ctx.paths.api_socket))
-        threading.Timer(0.3, console.listen).start()
-        runpy.run_module("broker.cli.service.upgrade", run_name="__main__")
-        console.setblocking(False)
-        console.accept()[0].close()
-    assert not restart_note.take(ctx.paths)
+    monkeypatch.delitem(sys.modules, "broker.cli.service.upgrade", raising=False)
+    runpy.run_module("broker.cli.service.upgrade", run_name="__main__")
+    return capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_package_upgrade_waits_until_the_node_is_back(ctx, monkeypatch, capsys, is_locked):
+    states = [NodeReadiness("supervisord"), NodeReadiness("", 9, is_locked)]
+    monkeypatch.setattr(startup, "check_readiness", lambda *_: states.pop(0))
+    printed = wait_after_upgrade(ctx, monkeypatch, capsys)
+    assert (states, restart_note.take(ctx.paths)) == ([], False)
+    assert "ca unlock" in printed if is_locked else not printed
+
+
+@pytest.mark.parametrize("state", ["FATAL", "BACKOFF"])
+def test_package_upgrade_says_why_the_node_does_not_start(ctx, monkeypatch, capsys, state):
+    log = ctx.home / "broker.log"
+    log.write_text("No space left on device\n")
+    broker = SupervisedProgram("broker", "broker", state, 0, 1, "", log)
+    monkeypatch.setattr(Supervisor, "list_programs", lambda _: (broker,))
+    monkeypatch.setattr(startup, "boottime_ms", partial(next, count(0, 15_000)))
+    printed = wait_after_upgrade(ctx, monkeypatch, capsys)
+    assert "No space left on device" in printed
+    assert "certmesh up" in printed
+
+
+def test_package_upgrade_names_invalid_settings(ctx, monkeypatch, capsys):
+    ctx.settings_file.write_text("[node]\nshade = 1\n")
+    assert "shade" in wait_after_upgrade(ctx, monkeypatch, capsys)
 
 
 def test_old_note_is_ignored(ctx: CLIContext, monkeypatch: pytest.MonkeyPatch) -> None:

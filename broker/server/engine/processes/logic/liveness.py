@@ -226,7 +226,7 @@ RESTART_REQUEST_TTL_MS = 30_000
 class _PendingRestart(msgspec.Struct, frozen=True):
     restart: PendingProcessRestart
     request_id: bytes
-    until_ms: Millis
+    start_ms: Millis
 
 
 class RestartRequests:
@@ -235,26 +235,26 @@ class RestartRequests:
     def __init__(self) -> None:
         self._requests: dict[str, _PendingRestart] = {}
 
-    def add(self, restart: PendingProcessRestart, request_id: bytes, now_ms: Millis) -> None:
-        """Record a restart request. A retry with the same ID is ignored, even after the restart."""
+    def add(self, restart: PendingProcessRestart, request_id: bytes, start_ms: Millis) -> None:
+        """Request a restart at `start_ms`. A retry with the same ID is ignored, even afterward."""
         existing = self._requests.get(restart.program)
         if existing is None or existing.request_id != request_id:
-            until_ms = Millis(now_ms + RESTART_REQUEST_TTL_MS)
-            self._requests[restart.program] = _PendingRestart(restart, request_id, until_ms)
+            start_ms = max(start_ms, existing.start_ms) if existing else start_ms
+            self._requests[restart.program] = _PendingRestart(restart, request_id, start_ms)
 
     def pending(
         self, lines: Mapping[str, SupervisedProcessEntry], now_ms: Millis
     ) -> tuple[PendingProcessRestart, ...]:
-        """Return the unexpired requests whose process still has its original PID."""
+        """Return the due, unexpired requests whose process still has its original PID."""
         self._requests = {
             program: pending
             for program, pending in self._requests.items()
-            if program in lines and now_ms < pending.until_ms
+            if program in lines and now_ms < pending.start_ms + RESTART_REQUEST_TTL_MS
         }
         return tuple(
             pending.restart
             for program, pending in self._requests.items()
-            if lines[program].pid == pending.restart.pid
+            if lines[program].pid == pending.restart.pid and now_ms >= pending.start_ms
         )
 
 
