@@ -57,7 +57,7 @@ from broker.server.holders.revocation_publishing import (
     proxy_checks,
     trust_and_crl,
 )
-from broker.server.holders.roster import bundle, heartbeat, lifecycle, members, sessions
+from broker.server.holders.roster import bundle, heartbeat, lifecycle, members, reclaim, sessions
 from broker.server.holders.ssh import authority as ssh_authority
 from broker.server.holders.ssh import hosts as ssh_hosts
 from broker.server.holders.ssh import revocation as ssh_revocation
@@ -88,6 +88,7 @@ HANDLERS = collect_declared_handlers(
     kit_replacement,
     unlock,
     promotion,
+    reclaim,
     probes,
     forwarding,
     changes,

@@ -15,7 +15,13 @@ from broker.server.cluster.audit import gap_tracking, journal_head_witness
 from broker.server.cluster.audit.retention import start_archiving_if_due
 from broker.server.cluster.backup import fresh_copy, keeper
 from broker.server.cluster.backup.schedule import start_backup_if_due
-from broker.server.cluster.failover import replacement_poll, restored_services, role, rollback
+from broker.server.cluster.failover import (
+    reclaim,
+    replacement_poll,
+    restored_services,
+    role,
+    rollback,
+)
 from broker.server.cluster.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.server.cluster.failover.takeover import (
     get_failover_deadline_ms,
@@ -201,6 +207,7 @@ class PeriodicTasks:
         replacement_poll.plan(subsystems.failover, batch, now_ms)
         restored_services.close_finished_reviews(subsystems.failover, batch, now_ms)
         resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
+        reclaim.finish_if_decided(subsystems.failover, batch, now_ms)
         shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)
         reporters.run_periodic_tasks(subsystems.sharing, batch, now_ms, now)
         keeper.scan_if_due(subsystems.backups, now_ms)

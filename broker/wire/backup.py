@@ -6,7 +6,9 @@ from msgspec import Meta
 
 from broker.wire.api import APIRequest, endpoint
 from broker.wire.base import Body, RedactedRepr, Reply, Request, with_schema_name
+from broker.wire.enrollment import PublicMeshInfoReply
 from broker.wire.ids import Count, Hex, Host, Sequence, Term, Text, UnixSeconds
+from broker.wire.node import NodeEndpoint
 from broker.wire.replacement import ReplacementStep, ServiceSteps
 
 BackupOrigin = Literal["secret", "fingerprint", "unknown"]
@@ -201,13 +203,15 @@ class PostRestoreBundleQueryPlan(Reply, frozen=True, tag="collect-plan"):
 
     The list is empty if no bundle remains to be fetched. `offer` is this node's signed bundle.
     Nothing waits for a round that `is_routine`, so other work may cut it short. If it
-    `expects_silence`, a host that does not answer is merely switched off.
+    `expects_silence`, a host that does not answer is merely switched off. `inquiries` are asked for
+    their public mesh information, which shows whether a CA is still running.
     """
 
     sources: tuple[PostRestoreMemberToQuery, ...]
     offer: bytes = b""
     is_routine: bool = False
     expects_silence: bool = False
+    inquiries: tuple[NodeEndpoint, ...] = ()
 
 
 class SubmitBundleFetchedAfterRestore(Request, frozen=True, tag="note-collected"):
@@ -221,6 +225,13 @@ class SubmitBundleFetchedAfterRestore(Request, frozen=True, tag="note-collected"
     bundle: bytes = b""
     member_id: Hex = ""
     address: Text = ""
+
+
+class ReportInquiryAnswer(Request, frozen=True, tag="note-inquiry"):
+    """Pass the broker the answer to one of a plan's `inquiries`, or null if there was none."""
+
+    endpoint: NodeEndpoint
+    info: PublicMeshInfoReply | None = None
 
 
 OFFER_BYTES_MAX = 96_000

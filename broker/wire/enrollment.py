@@ -247,9 +247,28 @@ class GetPublicMeshInfo(Request, frozen=True, tag="get-mesh"):
     """Get the public mesh information that the enrollment port serves."""
 
 
+class PrimaryContact(Body, frozen=True):
+    """How long ago the primary `host` last answered a host's heartbeat.
+
+    `heard_ms_ago` is null if it has not answered since that host started. `is_lost` says that a
+    later heartbeat has failed.
+    """
+
+    host: Host
+    heard_ms_ago: Count | None
+    is_lost: bool
+
+    def was_heard_within(self, duration_ms: int) -> bool:
+        return self.heard_ms_ago is not None and self.heard_ms_ago < duration_ms
+
+
 @with_schema_name("MeshAnswer")
 class PublicMeshInfoReply(Reply, frozen=True, tag="mesh-answer"):
-    """Public mesh information: ID, pin, term, enrollment status and the root certificate (DER)."""
+    """Public mesh information: ID, pin, term, enrollment status and the root certificate (DER).
+
+    `primary_contact` is null on the primary, and from releases up to 0.6.0. `is_stopped` marks a
+    key holder that knows that it was replaced or revoked.
+    """
 
     mesh_id: Hex
     pin: Hex
@@ -257,6 +276,8 @@ class PublicMeshInfoReply(Reply, frozen=True, tag="mesh-answer"):
     open: bool
     root: DER
     primary: NodeEndpoint | None = None
+    primary_contact: PrimaryContact | None = None
+    is_stopped: bool = False
 
 
 class GetCACertificatesAndCRLs(Request, frozen=True, tag="get-trust"):

@@ -158,12 +158,14 @@ class PromotionAnswer(Reply, frozen=True, tag="promotion-answer"):
     """The outcome of a promotion request.
 
     `outcome` is `promoted`, `confirmed`, `asked` (the running primary is handing over) or `would`
-    (dry run).
+    (dry run). `replaces_running_ca` says that this restored node has found a CA running, which the
+    promotion stops.
     """
 
     outcome: Text
     term: Term
     detail: Text = ""
+    replaces_running_ca: bool = False
 
 
 @endpoint(

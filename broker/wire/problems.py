@@ -412,6 +412,8 @@ class ProblemCode(StrEnum):
 
     RESTORE_CHECKING = "restore.checking"
     """A restored node is asking the others whether it may be the primary, or what it has lost."""
+    RESTORE_HELD = "restore.held"
+    """A restored node found the CA still running, and waits for an operator."""
     RESTORE_INCOMPLETE = "restore.incomplete"
     """Some hosts did not answer after a restore, so changes may be missing."""
     RESTORE_OLD_MACHINE = "restore.old_machine"
@@ -420,6 +422,8 @@ class ProblemCode(StrEnum):
     """A restored node knows of a newer primary, which does not answer."""
     RESTORE_REHEARSAL = "restore.rehearsal"
     """This node is a rehearsal of a restore. It shows the backup's records, and is not a CA."""
+    RESTORE_REPLACED = "restore.replaced"
+    """The CA has stopped, because a restore replaced it. `status` lists this as `node.removed`."""
     RESTORE_SERVICES_REVOKED = "restore.services_revoked"
     """A restore revokes the restored host's own services, which must be added again."""
     RESTORE_SUPERSEDED = "restore.superseded"

@@ -53,6 +53,7 @@ from broker.wire import tokens as token
 from broker.wire.access import OwnerChange, OwnersView
 from broker.wire.enforcement import Access, CheckReach, EnforcementReport
 from broker.wire.problems import Problem
+from broker.wire.reclaim import ReclaimView
 
 FILE = Path(__file__).parents[2] / "docs" / "schemas" / "answers.json"
 TIME = Annotated[str, Meta(description="RFC 3339, UTC", extra_json_schema={"format": "date-time"})]
@@ -232,6 +233,7 @@ ANSWERS: dict[str, Shape] = {
     "ca-policy-set": (policy.PolicyView, DRY),
     "ca-rollover": (rollover.RolloverView, CHANGED),
     "ca-export": (None, {"pem": str, "file": str, "crl_number": int}),
+    "ca-reclaim": (ReclaimView, CHANGED | DRY),
     "ca-destroy": (backup.DestroyResult, CHANGED),
     "ledger-migrate": (cross_sign_and_migrate.LedgerMigrationResult, {}),
     "guest-sign": GUEST_CERTIFICATE,

@@ -18,13 +18,15 @@ from workers.shared.peers.threaded_calls import ANSWER_BYTES_MAX
 class SessionWithoutClientCertificate:
     """Fetches from enrollment ports, verifying each peer's name against the pinned roots.
 
-    With a `server_id`, the peer must have that member ID. Its certificate may then have expired,
-    because a machine that was replaced cannot renew it.
+    With a `server_id`, the peer must have that member ID.
     """
 
-    def __init__(self, membership: Membership, server_id: str = "") -> None:
+    def __init__(
+        self, membership: Membership, server_id: str = "", *, checks_dates: bool = True
+    ) -> None:
         self._roots = load_trusted_roots(membership)
         self._server_id = server_id
+        self._checks_dates = checks_dates
 
     def fetch(
         self,
@@ -44,7 +46,7 @@ class SessionWithoutClientCertificate:
             server_name=endpoint.server_name,
             timeout_s=effective_timeout_s,
             check_peer=self._check_owner,
-            checks_dates=not self._server_id,
+            checks_dates=self._checks_dates,
         ) as session:
             urls = build_https_urls(endpoint.addresses, endpoint.enroll_port, path)
             return session.fetch(urls, bytes_max, body)

@@ -2,18 +2,23 @@
 
 A restored node has no certificate yet, and that of a replaced one is revoked. The calls therefore
 use the enrollment port, which does not require one. Each host's certificate is verified against the
-root, and the broker verifies the bundles.
+root, and the broker verifies the bundles. The same rounds carry the broker's inquiries, which show
+whether a CA is still running.
 """
 
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from broker.common.display.formatting import format_count
-from broker.common.errors import MeshError, PeerUnreachableError
+from broker.common.errors import MalformedMessageError, MeshError, PeerUnreachableError
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.wire import backup
 from broker.wire.base import Ack
+from broker.wire.enrollment import PublicMeshInfoReply
+from broker.wire.json_files import decode_json
 from broker.wire.node import Membership, NodeEndpoint
 from workers.roster_sync.peer_calls import SHORT_TIMEOUT_MS
 from workers.roster_sync.polling import BUNDLE_BYTES_MAX, PEER_DATA_ERRORS, describe_sync_error
@@ -23,6 +28,7 @@ from workers.shared.membership import load_membership
 from workers.shared.peers.parallel_calls import ParallelPeerCaller, PeerSessionProtocol
 
 BUNDLE_PATH = "/v1/bundle"
+MESH_PATH = "/v1/mesh"
 POLL_INTERVAL_MS = 1_000
 INTERRUPT_GRACE_MS = 500
 """Time that hosts still get to respond after an event has interrupted a routine round."""
@@ -34,7 +40,7 @@ class PostRestoreBundleFetchTask:
     """Asks the hosts that the broker names for their trust bundles, with a shared deadline."""
 
     def __init__(self) -> None:
-        self._fanout: ParallelPeerCaller[Query] = ParallelPeerCaller(
+        self._fanout: ParallelPeerCaller[Query | NodeEndpoint] = ParallelPeerCaller(
             _open_session_without_client_cert
         )
         self._log_dedup = LogDeduplicator()
@@ -42,17 +48,21 @@ class PostRestoreBundleFetchTask:
     def run(self, ctx: WorkerContext) -> IterationResult:
         """Poll each host once, and pass each response to the broker as it arrives."""
         plan = ctx.ask(backup.GetRestorePollPlan(), backup.PostRestoreBundleQueryPlan)
-        if not plan.sources:
+        if not plan.sources and not plan.inquiries:
             return IterationResult(next_in_ms=POLL_INTERVAL_MS, state="restored: waiting")
-        accepted: dict[Query, bool] = {}
+        accepted: dict[Query | NodeEndpoint, bool] = {}
 
-        def submit(query: Query, answer: bytes | Exception) -> None:
-            accepted[query] = self._submit(ctx, query, answer, is_quiet=plan.expects_silence)
+        def submit(query: Query | NodeEndpoint, answer: bytes | Exception) -> None:
+            if isinstance(query, NodeEndpoint):
+                accepted[query] = _report_inquiry(ctx, query, answer)
+            else:
+                accepted[query] = self._submit(ctx, query, answer, is_quiet=plan.expects_silence)
 
-        calls = {
+        calls: dict[Query | NodeEndpoint, Callable[[PeerSessionProtocol], bytes]] = {
             query: partial(_fetch_trust_bundle, ctx.paths, query, plan.offer)
             for query in plan.sources
         }
+        calls |= {one: partial(_fetch_mesh_info, ctx.paths, one) for one in plan.inquiries}
         # Waiting for a host that is switched off must not delay this node's CRL files.
         interruptible = InterruptibleWait(ctx, INTERRUPT_GRACE_MS)
         waiter = interruptible if plan.is_routine else ctx
@@ -60,7 +70,9 @@ class PostRestoreBundleFetchTask:
         answers = self._fanout.call_peers_in_parallel(calls, waiter, SHORT_TIMEOUT_MS, submit)
         for query in () if waiter.stopping() else answers.keys() - accepted.keys():
             submit(query, answers[query])
-        state = f"{sum(accepted.values())} of {format_count(len(calls), 'host')} responded"
+        asked = {query.host for query in calls}
+        responded = {query.host for query, is_accepted in accepted.items() if is_accepted}
+        state = f"{len(responded)} of {format_count(len(asked), 'host')} responded"
         return IterationResult(
             next_in_ms=0 if interruptible.interrupted else POLL_INTERVAL_MS,
             state="idle" if plan.is_routine else f"asking for bundles: {state}",
@@ -94,12 +106,30 @@ class PostRestoreBundleFetchTask:
             log(EventName.ROSTER_REJECTED, source=host, reason=reason)
 
 
+def _report_inquiry(ctx: WorkerContext, endpoint: NodeEndpoint, answer: bytes | Exception) -> bool:
+    """Report one host's mesh information, or its silence. Return whether it answered."""
+    info = None
+    if isinstance(answer, bytes):
+        with suppress(MalformedMessageError):
+            info = decode_json(answer, PublicMeshInfoReply)
+    ctx.ask(backup.ReportInquiryAnswer(endpoint, info), Ack)
+    return info is not None
+
+
+def _fetch_mesh_info(paths: Paths, endpoint: NodeEndpoint, _session: PeerSessionProtocol) -> bytes:
+    """A CA that has been locked for long has an expired certificate, but is running."""
+    membership = load_membership(paths)
+    assert membership is not None
+    session = _open_session_without_client_cert(paths, membership, checks_dates=False)
+    return session.fetch(endpoint, MESH_PATH)
+
+
 def _open_session_without_client_cert(
-    _paths: Paths, membership: Membership, server_id: str = ""
+    _paths: Paths, membership: Membership, server_id: str = "", *, checks_dates: bool = True
 ) -> PeerSessionProtocol:
     from workers.roster_sync.anonymous_session import SessionWithoutClientCertificate  # noqa: PLC0415 (HTTP and TLS cost 12 MB)
 
-    return SessionWithoutClientCertificate(membership, server_id)
+    return SessionWithoutClientCertificate(membership, server_id, checks_dates=checks_dates)
 
 
 def _fetch_trust_bundle(
@@ -116,7 +146,10 @@ def _fetch_trust_bundle(
         return session.fetch(endpoint, BUNDLE_PATH)
     membership = load_membership(paths)
     assert membership is not None
-    session = _open_session_without_client_cert(paths, membership, query.member_id)
+    # A machine that was replaced cannot renew its certificate.
+    session = _open_session_without_client_cert(
+        paths, membership, query.member_id, checks_dates=False
+    )
     try:
         return session.fetch(endpoint, BUNDLE_PATH, backup.BundleOfferBody(offer))
     except PeerUnreachableError:

@@ -267,11 +267,11 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
 
     A running primary hands over its role; an unresponsive one is replaced. On a caretaker (a
     primary in restricted mode) or an isolated primary, this confirms that the other key holders are
-    down and lifts the restrictions. --force may lose changes that only the old primary has.
+    down and lifts the restrictions. --force may lose changes that only the old primary has. On a
+    restored node that has found the old machine running, --force stops that machine.
     """
-    question = "Promote this host even though it may be behind or isolated?"
     if force and not dry_run:
-        ctx.confirm(question)
+        ctx.confirm(_choose_force_question(ctx))
     api, started_ms = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS), boottime_ms()
     answer = ctx.unless_done(lambda: api.call(PromoteNode(force=force, dry_run=dry_run)))
     if answer is None:
@@ -315,6 +315,17 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     message = f"{node.host} is primary, term {node.term}, after {took_s:.1f} s"
     _print_message_or_json(ctx, "standby-promote", message, payload | {"term": node.term})
     return Exit.OK
+
+
+def _choose_force_question(ctx: CLIContext) -> str:
+    with suppress(MeshError):  # the promotion itself reports these
+        api = ctx.create_api_client()
+        if not ctx.print_request and api.call(GetNode()).held:
+            preview = api.call(PromoteNode(force=True, dry_run=True))
+            if preview.replaces_running_ca:
+                ctx.screen.print_note(preview.detail)
+                return "Stop that CA, and give up its changes since the backup?"
+    return "Promote this host even though it may be behind or isolated?"
 
 
 def _describe_promotion(answer: PromotionAnswer) -> str:

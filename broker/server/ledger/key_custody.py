@@ -9,6 +9,12 @@ _POSITIONS = f"""SELECT m.sequence, m.role_sequence FROM members m
 _REVOKED = f"""SELECT m.member_id, j.actor FROM revocations r
     JOIN members m ON m.member_id = r.member_id JOIN journal j ON j.sequence = r.sequence
     WHERE {_HAD_ROLE} ORDER BY r.sequence DESC LIMIT ?"""  # noqa: S608 (constant SQL)
+_LAST_THEFT = """SELECT coalesce(max(r.sequence), 0) FROM thefts t
+    JOIN reviews r ON r.review_id = t.review_id"""
+_LAST_ROLLOVER = "SELECT coalesce(max(sequence), 0) FROM rollovers"
+_REVOKED_BEFORE = f"""SELECT m.member_id FROM revocations r
+    JOIN members m ON m.member_id = r.member_id
+    WHERE {_HAD_ROLE} AND r.sequence < ? ORDER BY r.sequence DESC LIMIT ?"""  # noqa: S608 (constant SQL)
 _ROLE_RECORDS = """SELECT sequence FROM journal WHERE sequence >= ? AND sequence <= ? AND event IN
     ('member.joined', 'member.moved', 'standby.ready', 'failover.promoted', 'merge.adopted')
     AND instr(payload, ?) > 0"""
@@ -42,6 +48,12 @@ class KeyCustodyQueries(MergeQueries):
     def list_revoked_with_role(self) -> list[tuple[str, str]]:
         """Return the ID and the revoker of members that ever had a role, latest first."""
         return [(row[0], row[1]) for row in self._fetch_all(_REVOKED, (REVOKED_MAX,))]
+
+    def list_revoked_before_theft_or_rollover(self) -> list[str]:
+        """Return the former key holders that a theft report or a rollover has followed."""
+        sequence = max(self._fetch_int(_LAST_THEFT), self._fetch_int(_LAST_ROLLOVER))
+        rows = self._fetch_all(_REVOKED_BEFORE, (sequence, REVOKED_MAX)) if sequence else ()
+        return [row[0] for row in rows]
 
     def has_forwarded_changes(self, host: str) -> bool:
         records = self._iter_records_for_query(_FORWARDED, (host.encode(),))

@@ -12,7 +12,7 @@ from broker.server.ledger import columns, gaps, sql_common, thefts
 from broker.server.ledger.backend import Connection
 from broker.server.ledger.transactions import Store
 from broker.wire import facts
-from broker.wire.facts_failover import RECOVERED_RULE
+from broker.wire.facts_failover import RECOVERED_RULE, THEFT_RULE
 
 _INSERT = """INSERT INTO reviews (review_id, rule, subject, kept, lost, at, sequence)
     VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (review_id) DO NOTHING"""
@@ -45,7 +45,7 @@ def apply_opened(
     if db.execute(_INSERT, (*review, ctx.at, ctx.sequence)).rowcount:
         gaps.insert_if_attached(db, fact)
         thefts.insert_if_theft(db, fact)
-    if fact.rule == RECOVERED_RULE:  # the primary has added revocations that it cannot journal
+    if fact.rule in {RECOVERED_RULE, THEFT_RULE}:  # each adds revocations that have no record
         sql_common.mark_trust_bundle_changed(db, ctx.sequence)
 
 

@@ -38,11 +38,19 @@ from broker.server.subsystems import build_subsystems
 from broker.wire.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,
+    ReportInquiryAnswer,
     SubmitBundleFetchedAfterRestore,
 )
 from broker.wire.base import Ack, Reply, Request
 from broker.wire.deployments import DeploymentReport
-from broker.wire.enrollment import CreateInvite, InviteView, IssuedCertificateChain, JoinAnswer
+from broker.wire.enrollment import (
+    CreateInvite,
+    GetPublicMeshInfo,
+    InviteView,
+    IssuedCertificateChain,
+    JoinAnswer,
+    PublicMeshInfoReply,
+)
 from broker.wire.fact_levels import BASE_LEVEL, SSH_LEVEL
 from broker.wire.failover import NominateStandby
 from broker.wire.failover_probes import (
@@ -451,6 +459,7 @@ class InProcessMesh:
     def poll_trust_bundles(self, node: InProcessNode) -> tuple[str, ...]:
         """Simulate the roster-sync worker fetching members' bundles; return the hosts it polled."""
         plan = node.ask(Service.ROSTER_SYNC, GetRestorePollPlan(), PostRestoreBundleQueryPlan)
+        self.answer_inquiries(node, plan)
         for source in plan.sources:
             bundle = b""
             if source.host != node.host and self.can_reach(node.host, source.host):
@@ -462,7 +471,21 @@ class InProcessMesh:
                 node.ask(Service.ROSTER_SYNC, submit, Ack)
         return tuple(source.host for source in plan.sources)
 
+    def answer_inquiries(self, node: InProcessNode, plan: PostRestoreBundleQueryPlan) -> None:
+        """Simulate the roster-sync worker asking hosts whether a CA is still running."""
+        for endpoint in plan.inquiries:
+            info = None
+            with suppress(MeshError):
+                server = self._connect_anonymously(node, endpoint)
+                info = server.ask(Service.GATEWAY, GetPublicMeshInfo(), PublicMeshInfoReply)
+            node.ask(Service.ROSTER_SYNC, ReportInquiryAnswer(endpoint, info), Ack)
+
     # Simulated network
+
+    def _connect_anonymously(self, node: InProcessNode, target: NodeEndpoint) -> InProcessNode:
+        if target.host == node.host or not self.can_reach(node.host, target.host):
+            raise PeerUnreachableError("no route")
+        return self[target.host]
 
     def _list_running_nodes(self) -> list[InProcessNode]:
         return [node for node in self.nodes.values() if not node.down]

@@ -7,29 +7,49 @@ import shutil
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from unittest import mock
 
+from broker.client.protocol import error_from_fault
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.common.runtime.paths import resolve_node_paths
+from broker.server.engine.core.state import CoreState
 from broker.server.engine.node.ledger_factory import open_local_ledger
 from broker.server.engine.node.logic.revocations import is_member_revoked
 from broker.server.periodic import PeriodicTasks
 from broker.server.subsystems import build_subsystems
 from broker.wire import backup
-from broker.wire.base import Ack
+from broker.wire.base import Ack, ErrorReply
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
-from broker.wire.node import NodeEndpoint
+from broker.wire.node import GetStatus, NodeEndpoint, StatusView
+from broker.wire.reclaim import RECLAIM_TIMEOUT_MS, ReclaimCA, ReclaimView
 from broker.wire.roster import GetTrustBundle, TrustBundleReply
 from tests.support.mesh.addressed_mesh import AddressedMesh
 from tests.support.mesh.backup_helpers import restore_node_from_backup
-from tests.support.mesh.in_process_broker import InProcessBroker
+from tests.support.mesh.in_process_broker import InProcessBroker, make_csr
 from tests.support.mesh.in_process_mesh import InProcessNode
 
 OLD = "old"
 NEW_ADDRESS = "10.1.0.100"
+RECLAIM_ID = b"reclaim".ljust(16)
 
 
 def get_member_id(node):
     return node.broker.subsystems.node.membership.member_id
+
+
+def make_device(node, label="phone"):
+    request = IssueGuestCertificate(label, make_csr(label), (), "client", 0, "csr", "ann")
+    return node.ask(Service.CONSOLE, request, GuestCertificateIssued)
+
+
+def is_fenced(mesh, key=OLD):
+    return bool(mesh[key].broker.subsystems.node.fenced_by)
+
+
+def list_problems(node, code):
+    status = node.ask(Service.CONSOLE, GetStatus(), StatusView)
+    return [problem for problem in status.problems if problem.code == code]
 
 
 @dataclass(repr=False)
@@ -52,13 +72,48 @@ class RebuiltMesh(AddressedMesh):
 
     def rebuild(self, file: Path, image: InProcessNode) -> InProcessNode:
         """Restore atlas at another address, and wait until it serves."""
+        new = self.restore(file, image)
+        self.wait_until_serving(new)
+        return new
+
+    def restore(self, file: Path, image: InProcessNode) -> InProcessNode:
+        """Restore atlas at another address. The old machine is off until it is booted."""
         new = restore_node_from_backup(self, file, self["atlas"].broker.creation.recovery)
         self.nodes[OLD] = image
         self.move("atlas", NEW_ADDRESS)
-        self.run(60_000, until=lambda: self.is_active_primary(new))
-        shutil.rmtree(new.broker.paths.certificates, ignore_errors=True)
-        self._issue_first_primary_certificate(new)
         return new
+
+    def wait_until_serving(self, node: InProcessNode) -> None:
+        """Wait until a machine with a new identity is the primary, and give it its certificate."""
+        self.run(60_000, until=lambda: self.is_active_primary(node))
+        shutil.rmtree(node.broker.paths.certificates, ignore_errors=True)
+        self._issue_first_primary_certificate(node)
+
+    def reclaim(self, key: str = OLD, kit: str = "", **options: bool) -> ReclaimView:
+        """Run `ca reclaim` on a machine, while the mesh runs. A refusal is raised."""
+        node = self[key]
+        request = ReclaimCA(kit or node.broker.creation.recovery, operator="ann", **options)
+        replies = []
+        resolve = CoreState.resolve_deferred_reply
+
+        def intercept(core, request_id, reply):
+            if request_id == RECLAIM_ID:
+                replies.append(reply)
+                core.waiting.pop(request_id)
+            else:
+                resolve(core, request_id, reply)
+
+        call = (node.broker.register_worker(Service.CONSOLE), request, RECLAIM_ID)
+        with mock.patch.object(CoreState, "resolve_deferred_reply", intercept):
+            replies += [entry.reply for entry in node.broker.dispatch_request_batch([call])]
+            if waiting := node.broker.subsystems.core.waiting.get(RECLAIM_ID):
+                waiting.deadline_ms += RECLAIM_TIMEOUT_MS
+            self.run(RECLAIM_TIMEOUT_MS, until=lambda: replies)
+        if isinstance(replies[0], ErrorReply):
+            raise error_from_fault(replies[0])
+        if not request.dry_run:
+            self.wait_until_serving(node)
+        return replies[0]
 
     def boot(self, key: str) -> None:
         node = self[key]
@@ -75,6 +130,7 @@ class RebuiltMesh(AddressedMesh):
     def poll_trust_bundles(self, node):
         request = backup.GetRestorePollPlan()
         plan = node.ask(Service.ROSTER_SYNC, request, backup.PostRestoreBundleQueryPlan)
+        self.answer_inquiries(node, plan)
         for query in plan.sources:
             bundle = b""
             with suppress(MeshError):
@@ -85,6 +141,12 @@ class RebuiltMesh(AddressedMesh):
             with suppress(MeshError):
                 node.ask(Service.ROSTER_SYNC, answer, Ack)
         return tuple(query.host for query in plan.sources)
+
+    def _connect_anonymously(self, node, target):
+        def is_listening(server):
+            return server.broker.subsystems.node.own_certificate.present
+
+        return self._connect(node, target.host, target.addresses, target.server_name, is_listening)
 
     def _fetch_anonymously(self, node, query, offer):
         server = self._connect(node, query.host, query.addresses, query.server_name)

@@ -108,4 +108,5 @@ def test_death_is_reported_and_the_old_machine_stops_signing(site):
     for name in ("atlas", "old", *MEMBERS):
         eventually(lambda name=name: site.sh(name, CHECK, phone) == "403", within_s=HEAL_S)
         assert site.sh(name, CHECK, tablet) in {"200", "204"}
-    assert count_alerts(site) == raised | resolved
+    stopped = {("problem.raised", "old"): 1}
+    eventually(lambda: count_alerts(site) == raised | resolved | stopped, within_s=HEAL_S)

@@ -9,6 +9,7 @@ from broker.cli.commands.ca.destroy import destroy
 from broker.cli.commands.ca.export import export
 from broker.cli.commands.ca.key_slots import slot as slot_noun
 from broker.cli.commands.ca.policy import policy
+from broker.cli.commands.ca.reclaim import reclaim
 from broker.cli.commands.ca.reissue import build_ca_name_constraint_rows, reissue
 from broker.cli.commands.ca.rollover import rollover
 from broker.cli.context import CLIContext
@@ -40,6 +41,7 @@ UNLOCK_TIMEOUT_MS = 60_000
         policy,
         export,
         destroy,
+        reclaim,
         reissue,
         rollover,
         slot_noun,

@@ -22,6 +22,7 @@ from broker.server.engine.node.logic.revocations import (
     get_list_limit,
     make_host_certificate_id,
     make_key,
+    make_reclaim_id,
     parse_revocation_key_expiry,
 )
 from broker.server.ledger.inventory import GUEST_KINDS, CertificateFilter
@@ -54,6 +55,16 @@ class RevocationKind(NamedTuple):
 
     list_ids: Callable[[Ledger, int], Iterable[str]]
     plan: Callable[[Ledger, str, str], Reapplication | None]
+
+
+def _list_member_ids(ledger: Ledger, limit: int) -> list[str]:
+    return [*ledger.list_revoked_member_ids(limit), *_list_barred_ids(ledger)]
+
+
+def _list_barred_ids(ledger: Ledger) -> list[str]:
+    """Revoke in advance the IDs that `ca reclaim` would take after a theft or a rollover."""
+    barred = map(make_reclaim_id, ledger.list_revoked_before_theft_or_rollover())
+    return [member_id for member_id in barred if ledger.member(member_id) is None]
 
 
 def _plan_for_member(ledger: Ledger, member_id: str, reason: str) -> Reapplication | None:
@@ -203,7 +214,7 @@ def _plan_for_kit(_ledger: Ledger, _recovery_key: str, _reason: str) -> None:
 
 
 KINDS: Mapping[str, RevocationKind] = {
-    MEMBER_KIND: RevocationKind(Ledger.list_revoked_member_ids, _plan_for_member),
+    MEMBER_KIND: RevocationKind(_list_member_ids, _plan_for_member),
     HOST_CERTIFICATE_KIND: RevocationKind(_list_host_certificate_ids, _plan_for_host_certificate),
     "guest": RevocationKind(Ledger.list_revoked_guest_ids, _plan_for_guest),
     "name": RevocationKind(_list_guest_name_removal_ids, _plan_reapplying_guest_name_removal),
@@ -246,7 +257,7 @@ def list_non_serial_revocation_ids(
     keys, incomplete = list[str](), list[str]()
     for name, kind in KINDS.items():
         limit, prefix = get_list_limit(name), make_key(name, "")
-        ids = () if name == MEMBER_KIND else kind.list_ids(ledger, limit + 1)
+        ids = _list_barred_ids(ledger) if name == MEMBER_KIND else kind.list_ids(ledger, limit + 1)
         candidates = dict.fromkeys([prefix + one for one in ids] + inherited_by_kind.get(name, []))
         live = [
             k

@@ -107,8 +107,9 @@ def list_members_to_poll_after_restore(
     """Return the members to poll for their newest bundle after a restore."""
     failover = backups.failover
     endpoints = post_restore.pick_endpoints_to_poll(failover, caller.now_ms)
+    inquiries = post_restore.pick_inquiries(failover, endpoints, caller.now_ms)
     endpoints = endpoints or member_queries.pick_due_for_fetch(failover, caller.now_ms)
-    if not endpoints and failover.replacement_poll.due:
+    if not endpoints and not inquiries and failover.replacement_poll.due:
         return replacement_poll.take_round(failover, batch, caller)
     return wire.PostRestoreBundleQueryPlan(
         tuple(
@@ -116,8 +117,17 @@ def list_members_to_poll_after_restore(
                 endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name
             )
             for endpoint in endpoints
-        )
+        ),
+        inquiries=inquiries,
     )
+
+
+@handler(by=Service.ROSTER_SYNC)
+def record_inquiry_answer(
+    backups: BackupState, batch: Batch, caller: Caller, request: wire.ReportInquiryAnswer
+) -> Ack:
+    post_restore.record_inquiry_answer(backups.failover, batch, request, caller.now_ms)
+    return Ack()
 
 
 @handler(by=Service.ROSTER_SYNC)

@@ -5,21 +5,25 @@ SSH servers would accept whatever it signed. It therefore stops at another key h
 a trust bundle that revokes it, and remembers that across restarts. It passes that bundle on, which
 tells the hosts that still follow it where the CA is now.
 
-`cluster.failover.replacement_poll` looks for such a bundle.
+`cluster.failover.replacement_poll` looks for such a bundle, and `cluster.failover.reclaim` is the
+way back.
 """
 
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from broker.common.errors import ErrorCode
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.signing.bundle import get_or_sign_trust_bundle
+from broker.server.cluster.failover.live_ca_search import LiveCA
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.cluster.failover.takeover import apply_election_effects
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
 from broker.server.engine.node.state import Fence, MembershipRejection, NodeState
+from broker.wire.backup import SubmitBundleFetchedAfterRestore
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import BundleChanged
 from broker.wire.failover_probes import PeerProbeResult
@@ -27,6 +31,8 @@ from broker.wire.reasons import Reason
 from broker.wire.roster import SignedTrustBundle, TrustBundleContents, get_bundle_version
 
 LOCAL_FENCE = "fence"
+ANSWER_LASTS_MS = 30_000
+"""A replaced machine asks its successors every ten seconds."""
 
 
 def load(node: NodeState) -> None:
@@ -123,6 +129,44 @@ def is_abandoned(node: NodeState, now_ms: Millis) -> bool:
     holders = set(inputs.get_key_holders_except(node.host))
     contacts = node.election.contacts.list_recently_contacted_hosts(now_ms)
     return inputs.others > len(holders) and contacts <= holders
+
+
+def record_successor_answer(
+    failover: FailoverState,
+    answer: SubmitBundleFetchedAfterRestore,
+    body: TrustBundleContents | None,
+    now_ms: Millis,
+) -> None:
+    """On a replaced machine, record whether a key holder of the successor's mesh is running."""
+    if body is None or is_member_revoked(answer.member_id, body, RememberedRevocations()):
+        failover.successors.pop(answer.member_id, None)
+    else:
+        failover.successors[answer.member_id] = (LiveCA(answer.host, answer.address), now_ms)
+
+
+def find_running_successor(failover: FailoverState, now_ms: Millis) -> LiveCA | None:
+    answers = failover.successors.values()
+    return next((one for one, at_ms in answers if now_ms - at_ms < ANSWER_LASTS_MS), None)
+
+
+def lift(failover: FailoverState, batch: Batch) -> None:
+    """Take the successor's bundle as this node's own, in the batch that gives it a new identity."""
+    node = failover.node
+    view = node.mesh_view
+    before = replace(view)
+
+    def undo() -> None:
+        view.bundle = before.bundle
+        view.bundle_bytes = before.bundle_bytes
+        view.unstored_bundle = before.unstored_bundle
+
+    batch.on_rollback.append(undo)
+    view.bundle = read_bundle(node)
+    view.bundle_bytes = node.fence.bundle
+    view.unstored_bundle = None
+    view.rejected_by.clear()
+    failover.successors.clear()
+    _store(node, batch, Fence())
 
 
 def overrule(failover: FailoverState, batch: Batch) -> None:

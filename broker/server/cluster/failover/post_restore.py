@@ -7,8 +7,11 @@ any later rows that members remember belong to an older term. A restored node al
 identity; see `cluster.failover.restored_identity`.
 """
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
+from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.display.formatting import format_count
 from broker.common.errors import LedgerDamagedError, MeshError
 from broker.common.runtime.log_events import EventName
@@ -17,10 +20,12 @@ from broker.common.units import Millis
 from broker.server.authority.signing.bundle import LOCAL_BUNDLE, find_primary_endpoint
 from broker.server.cluster.failover import (
     address_search,
+    fencing,
     recovery_reviews,
     restored_identity,
     restored_services,
 )
+from broker.server.cluster.failover.live_ca_search import LiveCASearch
 from broker.server.cluster.failover.restore_poll import (
     PostRestoreMemberPoll,
     PrimaryJournalPosition,
@@ -31,6 +36,7 @@ from broker.server.cluster.failover.takeover import promote_to_primary
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.peers import former_primaries, gaps
 from broker.server.rules.failover_election.phases import PromoteEffect
+from broker.wire.backup import ReportInquiryAnswer
 from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 from broker.wire.facts import BackupRestored
 from broker.wire.facts_failover import RECOVERED_RULE, RESTORE_CAUSE, ROLLBACK_CAUSE, ROLLBACK_RULE
@@ -72,7 +78,9 @@ def load_post_restore_state(failover: FailoverState) -> None:
     restored_identity.save_new_member_id_to_membership_file(failover)
 
 
-def start_post_restore_poll(failover: FailoverState, mark: RestoreMarker) -> None:
+def start_post_restore_poll(
+    failover: FailoverState, mark: RestoreMarker, *, is_reclaim: bool = False
+) -> RestoreProgress:
     """Start polling members for changes that this node lost in a restore or rollback.
 
     If the node has already resumed (`mark.settled`), only members that never answered are polled.
@@ -81,12 +89,53 @@ def start_post_restore_poll(failover: FailoverState, mark: RestoreMarker) -> Non
     leaders = [row.host for row in failover.ledger.list_ca_key_holders() if row.role == "primary"]
     own = PrimaryJournalPosition(head.term, head.sequence, leaders[0] if leaders else "")
     membership = failover.node.membership
-    member_id = "" if mark.rolled_back or membership is None else membership.member_id
-    restore = failover.restored = RestoreProgress(
-        mark, PostRestoreMemberPoll(failover.node.host, own, member_id, mark.is_replaced)
-    )
+    member_id = "" if mark.rolled_back or is_reclaim or membership is None else membership.member_id
+    poll = PostRestoreMemberPoll(failover.node.host, own, member_id, mark.is_replaced)
+    restore = failover.restored = RestoreProgress(mark, poll, is_reclaim=is_reclaim)
     members = tuple(host for _, host in failover.ledger.list_active_member_ids_and_hosts())
     restore.poll.add_hosts(mark.silent if mark.settled else members)
+    if member_id and not mark.settled:
+        restore.poll.search = _start_search_for_old_machine(failover, mark, member_id)
+    return restore
+
+
+def _start_search_for_old_machine(
+    failover: FailoverState, mark: RestoreMarker, member_id: str
+) -> LiveCASearch:
+    # `mark.at` is rounded down, and the old machine may have died within that second.
+    elapsed_s = max(0, wall_clock_s() - mark.at - 2)
+    search = LiveCASearch(boottime_ms() - elapsed_s * 1000, mark.live_ca)
+    old = failover.ledger.member(member_id)
+    assert old is not None, "a backup must contain its own node"
+    search.look_for(old.endpoint)
+    return search
+
+
+def pick_inquiries(
+    failover: FailoverState, polled: Iterable[NodeEndpoint], now_ms: Millis
+) -> tuple[NodeEndpoint, ...]:
+    """Return whom to ask now whether a CA is running. The hosts being `polled` are witnesses."""
+    restore = failover.restored
+    if restore is None or restore.mark.settled or (search := restore.poll.search) is None:
+        return ()
+    for machine in search.machines:
+        others = address_search.list_other_addresses(failover, machine)
+        search.look_for(_find_newest_endpoint_of_host(failover, machine.host) or machine)
+        search.look_for(replace(machine, addresses=others[: address_search.CANDIDATES_MAX]))
+    search.add_witnesses(polled)
+    return search.pick_due(now_ms)
+
+
+def record_inquiry_answer(
+    failover: FailoverState, batch: Batch, answer: ReportInquiryAnswer, now_ms: Millis
+) -> None:
+    """Pass an answer to the search. A running CA is saved, so that the hold outlasts a restart."""
+    restore = failover.restored
+    if restore is None or restore.mark.settled or (search := restore.poll.search) is None:
+        return
+    search.record_answer(answer.endpoint, answer.info, now_ms)
+    if search.found != restore.mark.live_ca:
+        _save_marker(batch, restore, replace(restore.mark, live_ca=search.found))
 
 
 def pick_endpoints_to_poll(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...]:
@@ -100,6 +149,10 @@ def pick_endpoints_to_poll(failover: FailoverState, now_ms: Millis) -> tuple[Nod
     endpoints: list[NodeEndpoint] = []
     for host in restore.poll.pick_due_hosts_and_mark_polled(now_ms):
         endpoint = _find_newest_endpoint_of_host(failover, host) or announced.get(host)
+        if endpoint and host == restore.poll.host and restore.poll.old_machine_address:
+            endpoint = address_search.keep_working_address(
+                endpoint, restore.poll.old_machine_address
+            )
         if endpoint is None or not endpoint.addresses or not endpoint.enroll_port:
             restore.poll.record_failure(host)  # no known address
         else:
@@ -131,6 +184,9 @@ def record_poll_answer(
     if restore is None or restore.mark.settled:
         return
     restore.poll.record_trust_bundle_reply(host, body)
+    if restore.is_reclaim:
+        fencing.record_bundle(failover, batch, host, (raw, body), boottime_ms())
+        return
     newest = raw if get_position(body) == restore.poll.newest else restore.mark.bundle
     mark = replace(restore.mark, bundle=newest, is_replaced=restore.poll.is_replaced)
     if mark != restore.mark:
@@ -140,7 +196,8 @@ def record_poll_answer(
 
 def _save_marker(batch: Batch, restore: RestoreProgress, mark: RestoreMarker) -> None:
     before, restore.mark = restore.mark, mark
-    batch.set_node_local_value(LOCAL_RESTORED, encode_untagged_struct(mark))
+    if mark.settled or not restore.is_reclaim:
+        batch.set_node_local_value(LOCAL_RESTORED, encode_untagged_struct(mark))
     batch.on_rollback.append(lambda: setattr(restore, "mark", before))
 
 
@@ -176,6 +233,7 @@ def resume_as_primary_if_poll_allows(failover: FailoverState, batch: Batch, now_
     if (
         restore is None
         or restore.mark.settled
+        or restore.is_reclaim
         or restore.poll.decision_on_resuming_as_primary != "go"
     ):
         return
@@ -200,9 +258,9 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     _mark_restore_complete(failover, batch, restore, term)
     cause = ROLLBACK_CAUSE if rolled_back else RESTORE_CAUSE
     promotion = PromoteEffect(term, cause, gap + recovery_reviews.ASSESSED, is_caretaker)
-    namesake = (
-        () if rolled_back else restored_identity.revoke_lost_namesake(failover, poll.evidence)
-    )
+    namesake: tuple[str, ...] = ()
+    if new_id := restore.mark.member_id:
+        namesake = restored_identity.revoke_lost_namesake(failover, batch, poll.evidence, new_id)
     known = {restore.mark.was, *dict(failover.ledger.list_revoked_with_role())}
     adopted = promote_to_primary(failover, batch, promotion, now_ms, poll.evidence)
     # The record of a restore already counts the members, but a key holder may have been stolen.
@@ -223,8 +281,20 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     if rolled_back:
         return
     restored_services.open_reviews(failover, batch, restore.mark.was, services)
-    restored_identity.reenroll_self_with_new_member_id(failover, batch, restore.mark.member_id)
-    revoked = adopted.members
+    if restore.is_reclaim:
+        restored_identity.reenroll_self_with_new_member_id(failover, batch, restore, actor)
+        return
+    restored_identity.reenroll_self_with_new_member_id(
+        failover, batch, restore, restored_identity.ACTOR
+    )
+    _record_restore(failover, batch, restore, adopted.members, actor)
+
+
+def _record_restore(
+    failover: FailoverState, batch: Batch, restore: RestoreProgress, revoked: int, actor: str
+) -> None:
+    poll = restore.poll
+    answered = poll.polled_host_count - len(poll.unresponsive_hosts)
     batch.append(
         BackupRestored(
             failover.node.host, restore.mark.digest, poll.polled_host_count, answered, revoked
@@ -233,7 +303,7 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     )
     log(
         EventName.BACKUP_RESTORED,
-        term=term,
+        term=restore.mark.new_term,
         asked=poll.polled_host_count,
         answered=answered,
         silent=list(poll.unresponsive_hosts[:HOSTS_LISTED_MAX]),
@@ -247,7 +317,7 @@ def format_warning_if_blocked(failover: FailoverState) -> str:
     if (
         restore is None
         or restore.mark.settled
-        or restore.poll.decision_on_resuming_as_primary not in {"led", "silent"}
+        or restore.poll.decision_on_resuming_as_primary in {"asking", "go"}
     ):
         return ""
     warning = find_warning(failover)
@@ -257,7 +327,7 @@ def format_warning_if_blocked(failover: FailoverState) -> str:
 def find_warning(failover: FailoverState) -> Problem | None:
     """Return the status warning about a restore from backup, if there is one."""
     restore = failover.restored
-    if restore is None:
+    if restore is None or failover.reclaim is not None:
         return None
     poll = restore.poll
     leader = poll.newest.primary
@@ -284,6 +354,17 @@ def find_warning(failover: FailoverState) -> Problem | None:
                 Action(
                     advice="run this here: certmesh ca destroy, then join again and become a "
                     "standby"
+                ),
+            )
+        case "running":
+            return build_problem(
+                ProblemCode.RESTORE_HELD,
+                f"this host was restored from a backup, but {poll.status_text}; so this host "
+                "does not take over",
+                Action(
+                    "certmesh standby promote --force",
+                    advice="to replace the other machine, which then stops and loses its changes "
+                    "since the backup",
                 ),
             )
         case "silent":
@@ -314,11 +395,12 @@ def _mark_restore_complete(
         new_term=term,
         silent=restore.poll.unresponsive_hosts,
         was=membership.member_id,
-        member_id="" if before.rolled_back else failover.core.random_bytes(16).hex(),
+        member_id=restored_identity.choose_member_id(failover, restore),
         previous=b"",
         bundle=b"",
         is_replaced=False,
         services=(),
+        live_ca=None,
     )
     _save_marker(batch, restore, mark)
     if failover.node.mesh_view.bundle is not None:
@@ -332,6 +414,8 @@ def _describe_member_poll_result(restore: RestoreProgress) -> str:
     text = f"{answered} of {format_count(poll.polled_host_count, 'host')} answered"
     if mark.rolled_back:
         text = f"other hosts saw row {mark.sequence} of term {mark.term}, which is lost; {text}"
+    elif restore.is_reclaim:
+        text += " when it took its role back from the restored machine"
     else:
         text += " after the restore"
         if poll.newest.term == poll.own.term and lost:
@@ -343,7 +427,7 @@ def _describe_member_poll_result(restore: RestoreProgress) -> str:
 
 def _find_newest_endpoint_of_host(failover: FailoverState, host: str) -> NodeEndpoint | None:
     """Return a node's endpoint, preferring a newer bundle over the restored roster."""
-    bundle = failover.node.mesh_view.bundle
+    bundle = failover.node.mesh_view.newest_bundle
     holders = bundle.key_holders if bundle is not None else ()
     for holder in holders:
         if holder.endpoint.host == host:

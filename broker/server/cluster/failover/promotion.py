@@ -1,6 +1,12 @@
 """Operator commands for failover: promote a standby, confirm a takeover, or step down."""
 
-from broker.common.errors import CALockedError, ConflictError, NotPrimaryError, WithheldError
+from broker.common.errors import (
+    BusyError,
+    CALockedError,
+    ConflictError,
+    NotPrimaryError,
+    WithheldError,
+)
 from broker.server.cluster.failover import fencing, post_restore, recovery_reviews
 from broker.server.cluster.failover.handover import (
     choose_standby_for_handover,
@@ -114,7 +120,14 @@ def _overrule_fence(
     failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
 ) -> PromotionAnswer:
     node, reason = failover.node, failover.node.explain_fence()
-    if fencing.is_abandoned(node, caller.now_ms):
+    is_abandoned = fencing.is_abandoned(node, caller.now_ms)
+    if node.is_replaced and not node.ledger.is_shared and (is_abandoned or not request.force):
+        raise WithheldError(
+            f"{node.host} cannot take over: {reason}",
+            hint="if that machine was restored by mistake, switch it off, and run here: "
+            "certmesh ca reclaim",
+        )
+    if is_abandoned:
         raise WithheldError(
             f"{node.host} cannot take over: {reason}, and no member contacts it; members never "
             "follow a host that they know to be revoked",
@@ -135,7 +148,7 @@ def _overrule_fence(
     if node.role == "standby":
         return promote_this_node(failover, batch, caller, request)
     assert node.election is not None
-    _allow_changes_while_isolated(failover, batch)
+    allow_changes_while_isolated(failover, batch)
     effects = node.election.tick(node.get_election_inputs(), caller.now_ms)
     apply_election_effects(failover, batch, effects, caller.now_ms)
     outcome = "promoted" if node.is_active_primary else "asked"
@@ -145,13 +158,15 @@ def _overrule_fence(
 def _promote_restored_node(
     failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
 ) -> PromotionAnswer:
-    """Promote a restored node after the operator confirms that the last primary is gone.
+    """Promote a restored node after the operator confirms that it replaces the last primary.
 
-    `force` neither overrides a primary that answers nor skips the poll.
+    `force` neither overrides a later primary that answers nor skips the poll.
     """
     restore, election = failover.restored, failover.node.election
     assert restore is not None
     assert election is not None
+    if failover.reclaim is not None:
+        raise BusyError("another command is taking the role back", retry_after_ms=5_000)
     verdict, detail = restore.poll.decision_on_resuming_as_primary, restore.poll.status_text
     if verdict in {"asking", "led"} or not request.force:
         hint = (
@@ -161,14 +176,17 @@ def _promote_restored_node(
         )
         if verdict == "silent":
             hint = "if that primary is permanently gone: certmesh standby promote --force"
+        if verdict == "running":
+            hint = "to stop that machine and replace it: certmesh standby promote --force"
         raise WithheldError(
             f"{failover.node.host} was {restore.promotion_blocked_reason}", hint=hint
         )
+    is_running = verdict == "running"
     if request.dry_run:
-        return PromotionAnswer("would", election.highest_term + 1, detail)
+        return PromotionAnswer("would", election.highest_term + 1, detail, is_running)
     post_restore.resume_as_primary(failover, batch, request.operator, caller.now_ms)
-    _allow_changes_while_isolated(failover, batch)
-    return PromotionAnswer("promoted", election.term, detail)
+    allow_changes_while_isolated(failover, batch)
+    return PromotionAnswer("promoted", election.term, detail, is_running)
 
 
 def _confirm_isolated_primary(
@@ -181,11 +199,11 @@ def _confirm_isolated_primary(
         return PromotionAnswer("would", election.term, detail)
     reason = f"confirmed by {request.operator} while isolated"
     journal_end_of_caretaker_mode(failover, batch, reason, request.operator)
-    _allow_changes_while_isolated(failover, batch)
+    allow_changes_while_isolated(failover, batch)
     return PromotionAnswer("confirmed", election.term, detail)
 
 
-def _allow_changes_while_isolated(failover: FailoverState, batch: Batch) -> None:
+def allow_changes_while_isolated(failover: FailoverState, batch: Batch) -> None:
     """Every promotion by an operator confirms that no other primary should be running."""
     assert failover.node.election is not None
     failover.node.election.confirm_isolated_primary()

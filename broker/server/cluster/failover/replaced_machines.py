@@ -9,15 +9,18 @@ from collections.abc import Iterator
 
 from broker.common.clock import wall_clock_s
 from broker.common.units import Millis
+from broker.server.cluster.failover import displaced
 from broker.server.cluster.failover.state import FailoverState, OldMachineContact
 from broker.server.engine.node import endpoints
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
+from broker.server.engine.node.state import NodeState
 from broker.server.engine.peers import former_primaries
 from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.rows import MemberRow
 from broker.server.rules.policy.rules import ADDRESSES_MAX
 from broker.wire.backup import PostRestoreMemberToQuery, SubmitBundleFetchedAfterRestore
 from broker.wire.facts_failover import RESTORE_CAUSE
+from broker.wire.node import NodeEndpoint
 from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.roster import TrustBundleContents
 
@@ -27,7 +30,13 @@ SIGHTING_LASTS_MS = 150_000
 """Two slow rounds of the poll, and some slack."""
 
 
-def list_replaced(ledger: Ledger) -> list[MemberRow]:
+def list_replaced(node: NodeState) -> dict[str, NodeEndpoint]:
+    """Return the replaced machines whose CA is still trusted, by member ID."""
+    machines = {holder.member_id: holder.endpoint for holder in displaced.list_trusted(node)}
+    return machines | {row.member_id: row.endpoint for row in _list_given_up(node.ledger)}
+
+
+def _list_given_up(ledger: Ledger) -> list[MemberRow]:
     """Return the identities that restores gave up and whose CA is still trusted, latest first."""
     mesh, running = ledger.mesh(), ledger.rollover()
     assert mesh is not None
@@ -50,13 +59,13 @@ def list_queries(failover: FailoverState) -> list[PostRestoreMemberToQuery]:
     own = endpoints.get_primary_endpoint(node)
     assert own is not None
     queries = []
-    for row in list_replaced(failover.ledger):
-        sighting, old = failover.sightings.get(row.member_id), row.endpoint
+    for member_id, old in list_replaced(node).items():
+        sighting = failover.sightings.get(member_id)
         seen = (sighting.address,) if sighting else ()
-        leads = failover.replaced_leads.get(row.member_id, ())
+        leads = failover.replaced_leads.get(member_id, ())
         queries += [
             PostRestoreMemberToQuery(
-                old.host, (address,), old.enroll_port, old.server_name, row.member_id
+                old.host, (address,), old.enroll_port, old.server_name, member_id
             )
             for address in dict.fromkeys((*seen, *leads, *old.addresses))
             if address not in own.addresses or old.enroll_port != own.enroll_port
@@ -68,7 +77,7 @@ def record_leads(failover: FailoverState, body: TrustBundleContents, sender: str
     """If a verified bundle is from before a restore, look for the old machine where it points."""
     if not failover.node.is_active_primary or failover.node.restored_at() is None:
         return
-    replaced = {row.member_id for row in list_replaced(failover.ledger)}
+    replaced = list_replaced(failover.node)
     for holder in body.key_holders:
         if holder.member_id not in replaced:
             continue
@@ -93,10 +102,12 @@ def record_answer(
         if seen is not None and seen.address == answer.address:
             del failover.sightings[answer.member_id]
         return
-    if all(row.member_id != answer.member_id for row in list_replaced(failover.ledger)):
+    if answer.member_id not in list_replaced(failover.node):
         return
     has_stopped = is_member_revoked(answer.member_id, body, RememberedRevocations())
-    failover.sightings[answer.member_id] = OldMachineContact(answer.address, now_ms, has_stopped)
+    failover.sightings[answer.member_id] = OldMachineContact(
+        answer.host, answer.address, now_ms, has_stopped
+    )
 
 
 def _has_joined_again(failover: FailoverState, sighting: OldMachineContact, now_ms: Millis) -> bool:
@@ -109,9 +120,8 @@ def _has_joined_again(failover: FailoverState, sighting: OldMachineContact, now_
 
 def iter_problems(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
     """Yield a problem for each replaced machine that has answered recently."""
-    for member_id, sighting in failover.sightings.items():
-        row = failover.ledger.member(member_id)
-        if row is None or now_ms - sighting.at_ms > SIGHTING_LASTS_MS:
+    for sighting in failover.sightings.values():
+        if now_ms - sighting.at_ms > SIGHTING_LASTS_MS:
             continue
         if _has_joined_again(failover, sighting, now_ms):
             continue  # the advice to erase it would now lead to the wrong machine
@@ -120,8 +130,8 @@ def iter_problems(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
             state = "may still be signing, and nobody would learn of its revocations"
         yield build_problem(
             ProblemCode.RESTORE_OLD_MACHINE,
-            f"the old {row.host}, which a restore replaced, is running at {sighting.address}; "
-            f"it {state}",
+            f"a former {sighting.host}, which this CA has replaced, is running at "
+            f"{sighting.address}; it {state}",
             Action(
                 "certmesh ca destroy",
                 sighting.address,

@@ -6,7 +6,8 @@ probe each other. They meet in two ways, both on the enrollment port:
 - A key holder asks the members that do not call it for their trust bundles, because they may
   follow a restored CA. A primary that was away does so before it serves again.
 - The two machines exchange their bundles. This also works if every member still follows the old
-  machine, or if there is none. The restored CA introduces itself to a standby in the same way.
+  machine, or if there is none. The restored CA introduces itself to a standby in the same way,
+  and a successor that a reclaim has displaced hands over its revocations.
 
 `cluster.failover.fencing` has what the old machine does then, and
 `cluster.failover.replaced_machines` what the restored CA does.
@@ -19,7 +20,7 @@ from broker.common.errors import ThrottledError
 from broker.common.units import Millis
 from broker.server.authority.signing.bundle import get_or_sign_trust_bundle
 from broker.server.authority.signing.trust import verify_trust_bundle_from_peer
-from broker.server.cluster.failover import fencing, replaced_machines
+from broker.server.cluster.failover import displaced, fencing, lost_revocations, replaced_machines
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -61,6 +62,8 @@ def plan(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
     wait_ms = failover.settings.failover.grace.ms // START_WAIT_GRACE_DIVISOR
     if now_ms - failover.core.started_ms >= wait_ms:
         node.set_asking_members(is_asking=False)
+    if _list_rejecting_standbys(node):  # it might still follow the machine that was replaced
+        poll.next_ms = min(poll.next_ms, poll.earliest_ms)
     if node.election is None or node.role == "member" or now_ms < poll.next_ms:
         return
     poll.next_ms = poll.earliest_ms = Millis(now_ms + FAST_PERIOD_MS)
@@ -130,9 +133,9 @@ def _list_successors(node: NodeState) -> list[PostRestoreMemberToQuery]:
 
 def _list_rejecting_standbys(node: NodeState) -> list[PostRestoreMemberToQuery]:
     """On a restored CA, return the standbys that turn it away, as they do not know its identity."""
-    if not node.is_active_primary or node.restored_at() is None:
-        return []
     rejecting = {probe.host for probe in node.mesh_view.probe_results if probe.refusal}
+    if not rejecting or not node.is_active_primary or node.restored_at() is None:
+        return []
     holders = (h for h in node.list_other_ca_key_holders() if h.endpoint.host in rejecting)
     return [_build_query(holder.endpoint, holder.member_id) for holder in holders]
 
@@ -172,7 +175,10 @@ def record_answer(
         return False
     if answer.member_id and not node.fenced_by:
         replaced_machines.record_answer(failover, answer, body, caller.now_ms)
-    elif body is not None:
+        return True
+    if answer.member_id:
+        fencing.record_successor_answer(failover, answer, body, caller.now_ms)
+    if body is not None:
         fencing.record_bundle(failover, batch, answer.host, (answer.bundle, body), caller.now_ms)
         replaced_machines.record_leads(failover, body)
     if not answer.member_id:
@@ -198,6 +204,9 @@ def record_offer(
     body = verify_trust_bundle_from_peer(failover.authority, request.bundle, caller.now)
     replaced_machines.record_leads(failover, body, request.source)
     if _could_be_forged(node):
+        return False
+    if node.is_active_primary and displaced.has_signed(node, body):
+        lost_revocations.apply_bundle(failover, batch, caller.now, body.head.primary, body)
         return False
     fencing.record_bundle(failover, batch, body.head.primary, (request.bundle, body), caller.now_ms)
     return _introduces_restored_primary(node, body)

@@ -2,10 +2,11 @@
 
 Members know what happened after the backup: which node led, and who was revoked. The restored node
 asks each one for its newest signed bundle, and serves and signs nothing until each has answered or
-failed several times. There are three outcomes:
+failed several times. There are four outcomes:
 
 - No other node led after the backup: this node resumes in a higher term.
 - Another node leads and answers: this node never becomes a second primary.
+- `live_ca_search` has found the old machine running: only an operator may replace it.
 - Another node led but does not answer: it may be dead or partitioned, so an operator must decide.
 
 A later primary may have this node's name under another identity. It is polled too, but only an
@@ -17,6 +18,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from broker.common.units import Millis
+from broker.server.cluster.failover.live_ca_search import LiveCA, LiveCASearch
 from broker.server.engine.node.logic.revocations import RevocationEvidence
 from broker.wire.roster import TrustBundleContents
 
@@ -29,7 +31,7 @@ POLL_BATCH_SIZE = 64
 ANNOUNCED_MAX = 4
 """Anyone can announce a primary, so only this many can prolong the poll."""
 
-Verdict = Literal["asking", "go", "led", "silent"]
+Verdict = Literal["asking", "go", "led", "running", "silent"]
 
 
 class PrimaryJournalPosition(NamedTuple):
@@ -65,12 +67,14 @@ class PostRestoreMemberPoll(msgspec.Struct):
         own: The head of the restored journal and the primary that wrote it.
         member_id: The identity in the backup. Empty after a rollback.
         was_replaced: The value of `is_replaced` before the broker restarted.
+        search: None after a rollback, because the machine is then its own predecessor.
     """
 
     host: str
     own: PrimaryJournalPosition
     member_id: str = ""
     was_replaced: bool = False
+    search: LiveCASearch | None = None
     evidence: RevocationEvidence = msgspec.field(default_factory=RevocationEvidence)
     others: tuple[str, ...] = ()
     _peers: dict[str, _PostRestorePeerProgress] = msgspec.field(default_factory=dict)
@@ -80,8 +84,18 @@ class PostRestoreMemberPoll(msgspec.Struct):
 
     @property
     def _hosts(self) -> tuple[str, ...]:
-        namesake = (self.host,) if self._has_namesake else ()
+        namesake = (self.host,) if self._has_namesake or self.old_machine_address else ()
         return tuple(dict.fromkeys((*self.others, *self._announced, *namesake)))
+
+    @property
+    def live_ca(self) -> LiveCA | None:
+        return None if self.search is None else self.search.found
+
+    @property
+    def old_machine_address(self) -> str:
+        """Where a machine with this node's name has answered, or "". It is then polled too."""
+        found = self.live_ca
+        return found.address if found is not None and found.host == self.host else ""
 
     @property
     def newest(self) -> PrimaryJournalPosition:
@@ -111,16 +125,23 @@ class PostRestoreMemberPoll(msgspec.Struct):
         """The outcome of the poll so far."""
         if any(not self._has_answered_or_run_out_of_tries(host) for host in self._hosts):
             return "asking"
+        is_superseded = self.newest.primary != self.host or self.is_replaced
+        if is_superseded and self._is_newest_primary_leading():
+            return "led"
+        if self.live_ca is not None:
+            return "running"
+        if self.search is not None and not self.search.is_done:
+            return "asking"
+        return "silent" if is_superseded else "go"
+
+    def _is_newest_primary_leading(self) -> bool:
         leader = self.newest.primary
-        if leader == self.host and not self.is_replaced:
-            return "go"
         leadership = self._get_poll_progress_of_host(leader).leadership
-        leads = (
+        return (
             leadership is not None
             and leadership.primary == leader
             and leadership.term >= self.newest.term
         )
-        return "led" if leads else "silent"
 
     @property
     def status_text(self) -> str:
@@ -131,11 +152,16 @@ class PostRestoreMemberPoll(msgspec.Struct):
                 done = sum(
                     1 for host in self.others if self._has_answered_or_run_out_of_tries(host)
                 )
+                if done == len(self.others):
+                    return f"checking whether another machine still runs as {self.host}"
                 return f"polling the members, {done} of {len(self.others)} done"
             case "led":
                 return (
                     f"{leader} is the primary in term {term}, so this host must not become primary"
                 )
+            case "running":
+                assert self.live_ca is not None
+                return f"the CA was still running: {self.live_ca.describe()}"
             case "silent":
                 return f"{leader}, the primary in term {term}, does not answer"
             case _:

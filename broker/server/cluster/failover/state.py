@@ -8,7 +8,9 @@ import msgspec
 from broker.common.clock import boottime_ms
 from broker.common.units import Millis
 from broker.server.authority.keys.state import AuthorityState
+from broker.server.cluster.failover.live_ca_search import LiveCA
 from broker.server.cluster.failover.restore_poll import PostRestoreMemberPoll
+from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
 from broker.server.engine.node.state import NodeState
@@ -26,6 +28,7 @@ from broker.wire.failover_probes import SlotReport
 from broker.wire.ids import Hex, Host, Sequence, Term, UnixSeconds
 from broker.wire.notifications import NotifiedAlert
 from broker.wire.problems import HealthProblems
+from broker.wire.reclaim import ReclaimView
 from broker.wire.replacement import ServiceSteps
 from broker.wire.sharing import FeatureReport
 
@@ -72,6 +75,7 @@ class RestoreMarker(Body, frozen=True):
         bundle: The newest verified trust bundle that the unfinished poll has received.
         is_replaced: A later primary with this node's name has answered the poll.
         services: This host's services in the backup, until the node resumes.
+        live_ca: The running CA that the unfinished poll has found.
     """
 
     at: UnixSeconds
@@ -90,14 +94,19 @@ class RestoreMarker(Body, frozen=True):
     bundle: bytes = b""
     is_replaced: bool = False
     services: tuple[ServiceSteps, ...] = ()
+    live_ca: LiveCA | None = None
 
 
 class RestoreProgress(msgspec.Struct):
-    """Progress of a restored node's return to service. See `cluster.failover.restore_poll`."""
+    """Progress of a restored node's return to service. See `cluster.failover.restore_poll`.
+
+    If it `is_reclaim`, the marker is stored only once the node has resumed.
+    """
 
     mark: RestoreMarker
     poll: PostRestoreMemberPoll
     started_ms: Millis = msgspec.field(default_factory=boottime_ms)
+    is_reclaim: bool = False
 
     def was_head_lost_in_restore(self, head: signed_statements.JournalHeadPosition) -> bool:
         """Return whether `head` names a journal entry that is missing because of the restore."""
@@ -110,7 +119,7 @@ class RestoreProgress(msgspec.Struct):
         """The cause of this recovery, as a clause for an operator-facing message."""
         if self.mark.rolled_back:
             return "rolled back to an earlier state"
-        return "restored from a backup"
+        return "told to take its role back" if self.is_reclaim else "restored from a backup"
 
     @property
     def promotion_blocked_reason(self) -> str:
@@ -118,6 +127,21 @@ class RestoreProgress(msgspec.Struct):
         if self.mark.settled:
             return ""
         return f"{self.cause}; {self.poll.status_text}"
+
+
+class PendingReclaim(msgspec.Struct, frozen=True):
+    """An operator's request that waits for the poll. See `cluster.failover.reclaim`.
+
+    Attributes:
+        earlier_restore: What `FailoverState.restored` returns to if the request is refused.
+        on_resumed: Given the hosts that did not answer, completes the change and builds the reply.
+    """
+
+    request_id: bytes
+    operator: str
+    force: bool
+    earlier_restore: RestoreProgress | None
+    on_resumed: Callable[[Batch, tuple[str, ...]], ReclaimView]
 
 
 class ReplacementPoll(msgspec.Struct):
@@ -140,6 +164,7 @@ class ReplacementPoll(msgspec.Struct):
 class OldMachineContact(NamedTuple):
     """Where and when a machine that a restore replaced last answered."""
 
+    host: str
     address: str
     at_ms: Millis
     has_stopped: bool
@@ -218,6 +243,8 @@ class FailoverState(Subsystem):
         role_reports: The latest role report of each other key holder, by host.
         stored_election: The election state that was last persisted.
         restored: Progress of a restore from backup, or None.
+        reclaim: The request to take the role back, while `restored` polls the hosts for it.
+        successors: On a replaced machine, the key holders that answered when last asked.
         bundle_queries: The members whose bundle is or was being fetched, by host.
         probe_history: Probe results for the other key holders, by host.
         address_leads: Unconfirmed addresses of a key holder, by its host and that of their source.
@@ -245,6 +272,8 @@ class FailoverState(Subsystem):
     )
     stored_election: PersistedElectionState | None = None
     restored: RestoreProgress | None = None
+    reclaim: PendingReclaim | None = None
+    successors: dict[str, tuple[LiveCA, Millis]] = msgspec.field(default_factory=dict)
     replacement_poll: ReplacementPoll = msgspec.field(default_factory=ReplacementPoll)
     bundle_queries: dict[str, MemberBundleFetchProgress] = msgspec.field(default_factory=dict)
     probe_history: dict[str, ProbeHistory] = msgspec.field(default_factory=dict)

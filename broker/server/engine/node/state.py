@@ -90,6 +90,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
         answered_ms: When each key holder last answered, or was first contacted.
         unanswered: How many heartbeats each key holder was sent since it last answered.
         levels: The fact level in each key holder's last answer.
+        primary_heard_ms: When the primary last answered a heartbeat of this broker run.
     """
 
     primary: NodeEndpoint | None = None
@@ -116,6 +117,7 @@ class MeshStateLearnedFromPeers(msgspec.Struct):
     answered_ms: dict[str, Millis] = msgspec.field(default_factory=dict)
     unanswered: dict[str, int] = msgspec.field(default_factory=dict)
     levels: dict[str, int] = msgspec.field(default_factory=dict)
+    primary_heard_ms: Millis | None = None
 
     @property
     def newest_bundle(self) -> TrustBundleContents | None:
@@ -242,6 +244,11 @@ class NodeState(Subsystem):
         """Whether this key holder has seen a signed trust bundle that revokes it."""
         return bool(self.fenced_by and self.fence.bundle)
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether that bundle gives this node's name to another key holder, as a restore does."""
+        return self.is_proven_revoked and self.fence.rejection.reason == Reason.MEMBER_NAME_TAKEN
+
     def explain_fence(self) -> str:
         """Return why this node must no longer act as the CA, or ""."""
         if self.is_proven_revoked:
@@ -338,7 +345,7 @@ class NodeState(Subsystem):
         if self.role == "primary" and self.fenced_by:
             raise NotPrimaryError(
                 f"{self.explain_fence()}, so it no longer acts as the CA",
-                hint="use the current primary; to see how to rejoin: certmesh status",
+                hint="use the current primary; if there is none, see: certmesh status",
             )
         if self.role == "primary":
             raise NotPrimaryError(

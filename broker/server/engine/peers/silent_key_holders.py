@@ -10,6 +10,7 @@ from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import LOST_AFTER_HEARTBEATS, NodeState
+from broker.wire.enrollment import PrimaryContact
 
 LOCAL_KEY = "silent-key-holders"
 RESAVE_DIFFERENCE_S = 60
@@ -26,6 +27,16 @@ def record_answer(node: NodeState, host: str, now_ms: Millis) -> None:
     """Record that a key holder answered at one of its known addresses."""
     node.mesh_view.answered_ms[host] = now_ms
     node.mesh_view.unanswered.pop(host, None)
+
+
+def describe_primary_contact(node: NodeState, now_ms: Millis) -> PrimaryContact | None:
+    """Return what this node can tell a restored CA about the primary that it sends heartbeats."""
+    primary = node.get_remote_primary_endpoint()
+    view = node.mesh_view
+    if primary is None or node.role == "primary":
+        return None
+    heard_ms_ago = None if view.primary_heard_ms is None else now_ms - view.primary_heard_ms
+    return PrimaryContact(primary.host, heard_ms_ago, view.is_lost(primary.host))
 
 
 def load(node: NodeState) -> None:

@@ -11,6 +11,8 @@ from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
 from broker.server.engine.node.endpoints import get_primary_endpoint
+from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
+from broker.server.engine.peers import silent_key_holders
 from broker.server.engine.peers.peer_auth import authorize_bundle_reader, reject_revoked_peer
 from broker.server.holders.roster.state import RosterState
 from broker.server.rules.failover_election.inputs import PeerObservation
@@ -152,12 +154,13 @@ def _revokes_former_signer(
 ) -> bool:
     """Return whether the known addresses are those of a machine that a restore has replaced."""
     holders = before.key_holders if before else ()
-    return any(h.role == "primary" and h.member_id in body.revoked_members for h in holders)
+    signers = (holder.member_id for holder in holders if holder.role == "primary")
+    return any(is_member_revoked(one, body, RememberedRevocations()) for one in signers)
 
 
 @handler(by=Service.GATEWAY)
 def get_public_mesh_info(
-    roster: RosterState, _batch: Batch, _caller: Caller, _request: enrollment.GetPublicMeshInfo
+    roster: RosterState, _batch: Batch, caller: Caller, _request: enrollment.GetPublicMeshInfo
 ) -> enrollment.PublicMeshInfoReply:
     """Return the mesh's public information for enrollment."""
     node = roster.node
@@ -172,6 +175,8 @@ def get_public_mesh_info(
         open=bool(mesh is not None and node.is_active_primary and mesh.enrollment_open),
         root=pem_to_der(membership.root_pem),
         primary=get_primary_endpoint(node) or membership.primary,
+        primary_contact=silent_key_holders.describe_primary_contact(node, caller.now_ms),
+        is_stopped=node.is_proven_revoked,
     )
 
 

@@ -465,6 +465,7 @@ def handle_heartbeat_reply(
     deployments.record_copy_held_by(node, batch, request.host, answer.deployments)
     leader = node.get_remote_primary_endpoint()
     if leader is not None and leader.host == request.host:
+        view.primary_heard_ms = caller.now_ms
         journal_head_witness.mark_head_reported(roster.audit)
         _record_standby_nomination(roster, batch, offered=answer.nominated)
         view.renew_at = answer.renew_at or view.renew_at

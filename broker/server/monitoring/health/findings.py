@@ -7,7 +7,6 @@ bounded index scan, so the cost does not grow with the size of the mesh.
 from collections.abc import Iterable, Iterator, Sequence
 
 from broker.common import rehearsal
-from broker.common.display.rejoin_hint import describe_rejection, format_rejoin_hint
 from broker.common.duration import format_duration_floor
 from broker.common.errors import StorageError
 from broker.common.units import UnixSeconds
@@ -40,6 +39,7 @@ from broker.server.monitoring.health import (
     devices,
     expiry,
     hosts,
+    membership,
     removal,
     roles,
     service_grace,
@@ -56,7 +56,6 @@ from broker.wire.deployments import Deployment
 from broker.wire.failover import get_state_code
 from broker.wire.node import OutageToleranceView
 from broker.wire.problems import Action, HealthProblem, Problem, ProblemCode, build_problem
-from broker.wire.reasons import Reason
 from broker.wire.watchdog import SupervisedProcessEntry
 
 UNKNOWN_HOSTS_SHOWN = 4
@@ -181,22 +180,7 @@ def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
 
 def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     node = health.node
-    if reason := node.get_membership_rejection_reason():
-        assert node.membership is not None
-        rejection = node.get_membership_rejection()
-        rejoin = format_rejoin_hint(node.host, node.membership.member_id, *rejection)
-        advice = f"to rejoin: {rejoin}"
-        if node.fenced_by:
-            reason += ". Its servers may admit clients that were revoked since"
-        if node.is_proven_revoked and rejection.reason == Reason.MEMBER_NAME_TAKEN:
-            advice = f"erase the CA key that it still has: certmesh ca destroy; or {advice}"
-        elif node.fenced_by:
-            reason += ". If no key holder is left, restore a backup on a new machine"
-        yield build_problem(
-            ProblemCode.NODE_REMOVED,
-            f"this host is {describe_rejection(rejection.reason)}: {reason}",
-            Action(advice=advice),
-        )
+    yield from filter(None, (membership.find_problem(health, at),))
     if health.core.storage is not None:
         yield roles.describe_storage_failure(health, health.core.storage)
     yield from roles.iter_locked_ca(

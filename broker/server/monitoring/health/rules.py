@@ -273,12 +273,19 @@ RULES: Mapping[str, ProblemRule] = {
         "warning", "node", AlertAfter(per_subject=False), "certmesh ps"
     ),
     Code.RESTORE_CHECKING: ProblemRule("warning", "local", _RESTORE, "certmesh standby list"),
+    Code.RESTORE_HELD: ProblemRule(
+        "warning",
+        "local",
+        NoAlert("The mesh has its CA, and `up` has told the operator."),
+        "certmesh standby promote --force",
+    ),
     Code.RESTORE_INCOMPLETE: ProblemRule("warning", "node", _RESTORE, "certmesh host list"),
     Code.RESTORE_OLD_MACHINE: ProblemRule("warning", "mesh", AlertAfter(), "certmesh status"),
     Code.RESTORE_PRIMARY_SILENT: ProblemRule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.RESTORE_REHEARSAL: ProblemRule(
         "warning", "local", NoAlert("a rehearsal sends no alert"), "certmesh ca destroy --rehearsal"
     ),
+    Code.RESTORE_REPLACED: ProblemRule("error", "local", AlertAfter(0), "certmesh ca reclaim"),
     Code.RESTORE_SERVICES_REVOKED: ProblemRule("warning", "mesh", _RESTORE, "certmesh review list"),
     Code.RESTORE_SUPERSEDED: ProblemRule("warning", "local", _RESTORE, "certmesh standby list"),
     Code.REVIEW_GAP: ProblemRule(

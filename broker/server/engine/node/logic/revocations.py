@@ -5,6 +5,7 @@ A revocation is identified by a key: a certificate's serial, or `KIND:ID` for an
 `NO_EXPIRY` if it has none or an earlier release did not state it.
 """
 
+import hashlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from itertools import chain, islice, repeat
@@ -103,6 +104,11 @@ class RevocationEvidence(msgspec.Struct):
 
 def make_key(kind: str, identifier: str) -> str:
     return f"{kind}:{identifier}"
+
+
+def make_reclaim_id(member_id: str) -> str:
+    """Return the member ID under which a replaced key holder would take the CA's role back."""
+    return hashlib.sha256(f"reclaim {member_id}".encode()).hexdigest()[:32]
 
 
 def make_host_certificate_id(serial: str, not_after: int) -> str:

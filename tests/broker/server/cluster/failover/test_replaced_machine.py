@@ -6,9 +6,7 @@ import pytest
 
 from broker.common import errors
 from broker.wire.backup import OfferTrustBundle
-from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
-from broker.wire.node import GetStatus, StatusView
 from broker.wire.problems import ProblemCode
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
 from broker.wire.roster import (
@@ -22,29 +20,9 @@ from broker.wire.roster import (
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.guest_helpers import get_guest
 from tests.support.mesh.in_process_broker import make_csr, peer_from_certificate
-from tests.support.mesh.in_process_mesh import install_fake_clock
-from tests.support.mesh.rebuilt_mesh import NEW_ADDRESS, OLD, RebuiltMesh
+from tests.support.mesh.rebuilt_mesh import NEW_ADDRESS, OLD, is_fenced, list_problems, make_device
 
 SETTLE_MS = 150_000
-
-
-@pytest.fixture
-def open_mesh(home):
-    meshes = []
-
-    def open_(*hosts, standby=""):
-        mesh = RebuiltMesh.open(home, clock, *hosts)
-        meshes.append(mesh)
-        mesh.run(1_000)
-        if standby:
-            mesh.nominate_standby(standby)
-        mesh.run(6_000)
-        return mesh
-
-    with install_fake_clock() as clock:
-        yield open_
-    for node in (node for mesh in meshes for node in mesh.nodes.values()):
-        node.broker.ledger.close()
 
 
 def rebuild(mesh, *off, image=None):
@@ -52,20 +30,6 @@ def rebuild(mesh, *off, image=None):
     for host in off:
         mesh[host].down = True
     return mesh.rebuild(file, image)
-
-
-def make_device(node, label="phone"):
-    request = IssueGuestCertificate(label, make_csr(label), (), "client", 0, "csr", "ann")
-    return node.ask(Service.CONSOLE, request, GuestCertificateIssued)
-
-
-def is_fenced(mesh):
-    return bool(mesh[OLD].broker.subsystems.node.fenced_by)
-
-
-def list_problems(node, code):
-    status = node.ask(Service.CONSOLE, GetStatus(), StatusView)
-    return [problem for problem in status.problems if problem.code == code]
 
 
 def get_sighting(mesh):

@@ -34,6 +34,7 @@ from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.backup import (
     GetRestorePollPlan,
     PostRestoreBundleQueryPlan,
+    ReportInquiryAnswer,
     SubmitBundleFetchedAfterRestore,
 )
 from broker.wire.base import Ack
@@ -634,6 +635,8 @@ def test_post_restore_poll_rejects_bundle_from_another_ca(make_mesh: MakeMesh, h
     for _ in range(3):
         with pytest.raises(BundleRejectedError):
             atlas.ask(Service.ROSTER_SYNC, SubmitBundleFetchedAfterRestore("cedar", foreign), Ack)
+    answer_poll_only_at(mesh, atlas, b"")
+    assert mesh.is_active_primary(atlas)
     assert (restored.poll.unresponsive_hosts, restored.poll.decision_on_resuming_as_primary) == (
         ("cedar",),
         "go",
@@ -689,6 +692,8 @@ def answer_poll_only_at(
     for _ in range(20):
         mesh.clock.advance(1_000)
         plan = node.ask(Service.ROSTER_SYNC, GetRestorePollPlan(), PostRestoreBundleQueryPlan)
+        for endpoint in plan.inquiries:
+            node.ask(Service.ROSTER_SYNC, ReportInquiryAnswer(endpoint), Ack)
         for source in plan.sources:
             answer = bundle if source.addresses[0] in addresses else b""
             node.ask(Service.ROSTER_SYNC, SubmitBundleFetchedAfterRestore(source.host, answer), Ack)

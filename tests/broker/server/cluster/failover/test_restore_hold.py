@@ -1,0 +1,159 @@
+"""A restored node takes the role from a running CA only if an operator says so."""
+
+import pytest
+from msgspec.structs import replace
+
+from broker.common import errors
+from broker.common.clock import boottime_ms
+from broker.server.cluster.failover.live_ca_search import LiveCASearch
+from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.enrollment import GetPublicMeshInfo, PublicMeshInfoReply
+from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.ids import Service
+from broker.wire.node import GetNode, NodeView
+from broker.wire.problems import ProblemCode
+from tests.support.mesh.backup_helpers import take_backup
+from tests.support.mesh.guest_helpers import is_on_crl, revoke
+from tests.support.mesh.notification_helpers import WEBHOOK, list_notifications
+from tests.support.mesh.rebuilt_mesh import OLD, is_fenced, list_problems, make_device
+
+POLL_MS = 35_000
+
+
+def restore_beside_running_ca(mesh):
+    spare = mesh.restore(take_backup(mesh["atlas"].broker), mesh.take_image())
+    spare.down = True
+    mesh.boot(OLD)
+    mesh.run(4_000)
+    spare.down = False
+    return spare
+
+
+def wait_until_held(mesh, spare):
+    mesh.run(POLL_MS, until=lambda: spare.ask(Service.CONSOLE, GetNode(), NodeView).held)
+    (problem,) = list_problems(spare, ProblemCode.RESTORE_HELD)
+    assert problem.action.command == "certmesh standby promote --force"
+    return problem
+
+
+def promote(node, **options):
+    return node.ask(Service.CONSOLE, PromoteNode("ann", **options), PromotionAnswer)
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_restored_node_holds_if_the_old_machine_answers(open_mesh, is_locked):
+    mesh = open_mesh()
+    spare = restore_beside_running_ca(mesh)
+    if is_locked:
+        mesh[OLD].ask(Service.CONSOLE, LockAuthority("ann"), CAInfoView)
+    assert mesh.get_address(OLD) in wait_until_held(mesh, spare).text
+    assert mesh.primary() is mesh[OLD]
+    with pytest.raises(errors.WithheldError):
+        promote(spare)
+
+
+@pytest.mark.long
+def test_restored_node_holds_if_only_a_member_hears_from_the_old_machine(open_mesh):
+    mesh = open_mesh("birch")
+    mesh.partition("atlas", OLD)
+    spare = restore_beside_running_ca(mesh)
+    assert "birch" in wait_until_held(mesh, spare).text
+    assert mesh.follows("birch", OLD)
+
+
+@pytest.mark.long
+def test_restored_node_holds_if_the_old_machine_was_stopped_after_the_restore(open_mesh):
+    mesh = open_mesh("birch")
+    spare = restore_beside_running_ca(mesh)
+    spare.down = mesh[OLD].down = True
+    mesh.run(10_000)
+    mesh.boot("atlas")
+    wait_until_held(mesh, spare)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lead", ["has_mdns", "member"])
+def test_restored_node_finds_an_old_machine_that_has_moved(open_mesh, lead):
+    mesh = open_mesh(*["birch"] * (lead == "member"))
+    spare = restore_beside_running_ca(mesh)
+    spare.down, mesh.has_mdns = True, True
+    mesh.move(OLD, "10.1.0.77")
+    mesh.run(20_000)
+    if lead == "member":  # it knows the address, but is no witness
+        mesh.has_mdns = False
+        mesh.partition("birch", OLD)
+        mesh.boot("birch")
+    spare.down = False
+    assert "10.1.0.77" in wait_until_held(mesh, spare).text
+
+
+@pytest.mark.long
+def test_hold_lasts_through_restarts_and_silence_and_sends_no_alert(open_mesh):
+    mesh = open_mesh("birch", notify=WEBHOOK, health={"grace": "40s"})
+    spare = restore_beside_running_ca(mesh)
+    wait_until_held(mesh, spare)
+    mesh[OLD].down = mesh["birch"].down = True
+    mesh.boot("atlas")
+    mesh.run(60_000)
+    wait_until_held(mesh, spare)
+    assert not mesh.is_active_primary(spare)
+    assert not [one for one in list_notifications(spare) if "process" not in one.key]
+
+
+@pytest.mark.long
+def test_forced_restore_stops_the_old_machine_and_keeps_its_revocations(open_mesh):
+    mesh = open_mesh()
+    serial = make_device(mesh["atlas"]).issued.serial
+    spare = restore_beside_running_ca(mesh)
+    revoke(mesh[OLD].broker, serial)
+    wait_until_held(mesh, spare)
+    assert promote(spare, force=True, dry_run=True).replaces_running_ca
+
+    promote(spare, force=True)
+    mesh.wait_until_serving(spare)
+    mesh.run(12_000, until=lambda: is_fenced(mesh))
+    assert mesh.primary() is spare
+    assert is_on_crl(spare.broker, serial)
+
+
+@pytest.mark.long
+def test_ca_that_died_just_before_the_restore_is_rebuilt_within_half_a_minute(open_mesh):
+    mesh = open_mesh(
+        "birch", heartbeat={"interval": "10s"}, failover={"tick": "5s", "grace": "30s"}
+    )
+    new = mesh.restore(take_backup(mesh["atlas"].broker), mesh.take_image())
+    mesh.run(25_000, until=lambda: mesh.is_active_primary(new))
+
+
+@pytest.mark.long
+def test_machine_that_an_earlier_restore_has_stopped_does_not_hold_the_next(open_mesh):
+    mesh = open_mesh()
+    file = take_backup(mesh["atlas"].broker, str(mesh.home / "kept.cmbackup"))
+    first = mesh.rebuild(file, mesh.take_image())
+    mesh.boot(OLD)
+    mesh.run(12_000, until=lambda: is_fenced(mesh))
+    assert mesh.rebuild(file, mesh[OLD]) is not first
+
+
+def test_member_that_has_not_missed_the_primary_yet_is_asked_again(open_mesh):
+    mesh = open_mesh("birch")
+    birch = mesh["atlas"].broker.ledger.member_by_host("birch").endpoint
+    mesh.clock.advance(500)
+    search = LiveCASearch(boottime_ms())
+    search.add_witnesses([birch])
+
+    def ask(**changes):
+        assert search.pick_due(boottime_ms()) == (birch,)
+        info = mesh["birch"].ask(Service.GATEWAY, GetPublicMeshInfo(), PublicMeshInfoReply)
+        search.record_answer(birch, replace(info, **changes), boottime_ms())
+
+    ask()
+    assert not search.is_done
+    mesh.run(5_000)
+    ask()
+    assert search.found.witness == "birch"
+
+    search = LiveCASearch(boottime_ms())
+    search.add_witnesses([birch])
+    ask(primary_contact=None)  # as from release 0.6.0
+    assert (search.is_done, search.found) == (True, None)
