@@ -20,7 +20,7 @@ from broker.server.authority.signing import crl_test_certs, unlock
 from broker.server.cluster.audit import trail
 from broker.server.cluster.backup import copy_download, copy_status, keeper
 from broker.server.cluster.backup import handlers as backup_requests
-from broker.server.cluster.failover import probes, promotion
+from broker.server.cluster.failover import probes, promotion, twins
 from broker.server.cluster.replication import (
     changes,
     forwarding,
@@ -89,6 +89,7 @@ HANDLERS = collect_declared_handlers(
     unlock,
     promotion,
     reclaim,
+    twins,
     probes,
     forwarding,
     changes,

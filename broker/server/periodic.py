@@ -21,6 +21,7 @@ from broker.server.cluster.failover import (
     restored_services,
     role,
     rollback,
+    twins,
 )
 from broker.server.cluster.failover.post_restore import resume_as_primary_if_poll_allows
 from broker.server.cluster.failover.takeover import (
@@ -206,7 +207,8 @@ class PeriodicTasks:
         rollback.cancel_superseded_recovery(subsystems.failover, batch, now_ms)
         replacement_poll.plan(subsystems.failover, batch, now_ms)
         restored_services.close_finished_reviews(subsystems.failover, batch, now_ms)
-        resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
+        if not twins.is_undecided(subsystems.failover):  # a twin's rows look like a rollback
+            resume_as_primary_if_poll_allows(subsystems.failover, batch, now_ms)
         reclaim.finish_if_decided(subsystems.failover, batch, now_ms)
         shared_settings.run_periodic_tasks(subsystems.sharing, batch, now_ms)
         reporters.run_periodic_tasks(subsystems.sharing, batch, now_ms, now)

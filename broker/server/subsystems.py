@@ -30,7 +30,7 @@ from broker.server.cluster.audit.journal_head_witness import load_saved_journal_
 from broker.server.cluster.audit.state import AuditState
 from broker.server.cluster.backup import keeper, offers, rehearsal
 from broker.server.cluster.backup.state import BackupState
-from broker.server.cluster.failover import fencing, replacement_poll
+from broker.server.cluster.failover import fencing, replacement_poll, twin_search, twins
 from broker.server.cluster.failover.handover import prepare_for_broker_restart, resign_as_primary
 from broker.server.cluster.failover.post_restore import load_post_restore_state
 from broker.server.cluster.failover.role import restore_election_from_saved_state
@@ -223,8 +223,10 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     node, authority, failover = subsystems.node, subsystems.authority, subsystems.failover
     node.is_ca_unlocked = lambda: authority.keys.issuer is not None
     node.hold_reason = lambda: (
-        failover.restored.promotion_blocked_reason if failover.restored is not None else ""
+        twins.explain_hold(failover)
+        or (failover.restored.promotion_blocked_reason if failover.restored is not None else "")
     )
+    node.explain_twin_search = partial(twin_search.explain_wait, failover)
     authority.before_lock = lambda batch, now_ms: resign_as_primary(failover, batch, "", now_ms)
     failover.on_step_down = (
         partial(long_poll.reject_all_as_not_primary, subsystems.replication),
@@ -286,6 +288,7 @@ def _resume_election_role(subsystems: Subsystems) -> None:
     """Resume the last role and run one election step, so a sole primary serves immediately."""
     failover, now_ms = subsystems.failover, boottime_ms()
     restore_election_from_saved_state(failover, now_ms)
+    twins.resume(failover, now_ms)
     replacement_poll.hold_until_first_answers(failover)
     batch = Batch(failover.ledger, wall_clock_s(), lambda: subsystems.node.is_active_primary)
     try:

@@ -37,6 +37,8 @@ class EnforcementView(Reply, frozen=True, tag="enforcement-view"):
 
     `ssh_clients` are the members with SSH enabled, which refuse revoked hosts. `former_hosts`
     are the last 20 that were revoked or replaced. They get no revocations, and are not counted.
+    `cloned` are the key holders that run on two machines. The counts then leave out the other
+    machine and any host that follows it, which may still accept what was revoked.
     """
 
     nodes: Reach
@@ -44,6 +46,7 @@ class EnforcementView(Reply, frozen=True, tag="enforcement-view"):
     ssh: Reach
     ssh_clients: Reach = Reach()
     former_hosts: tuple[ids.Host, ...] = ()
+    cloned: tuple[ids.Host, ...] = ()
 
 
 @endpoint("GET /v1/access/{name}", "List the access that a name or address has.", scope="admin")
@@ -122,6 +125,7 @@ class EnforcementReport(Body, frozen=True):
     ssh_clients: Reach | None = None
     unmerged: tuple[ids.Host, ...] | None = None
     former_hosts: tuple[ids.Host, ...] | None = None
+    cloned: tuple[ids.Host, ...] | None = None
 
 
 class CheckReach(Body, frozen=True):

@@ -30,6 +30,8 @@ class StandbyRemoved(JournalRecord, frozen=True, tag="standby.removed"):
 
 
 RESTORE_CAUSE, ROLLBACK_CAUSE = "restored", "rollback"
+TWIN_CAUSE = "copy"
+"""The primary has started a new term to supersede a machine with a copy of its disk."""
 RECOVERY_CAUSES = frozenset({RESTORE_CAUSE, ROLLBACK_CAUSE})
 """Values of `FailoverPromoted.cause` after which the journal may lack issued certificates."""
 

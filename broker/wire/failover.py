@@ -157,9 +157,9 @@ class PromoteNode(APIRequest["PromotionAnswer"], frozen=True, tag="promote-here"
 class PromotionAnswer(Reply, frozen=True, tag="promotion-answer"):
     """The outcome of a promotion request.
 
-    `outcome` is `promoted`, `confirmed`, `asked` (the running primary is handing over) or `would`
-    (dry run). `replaces_running_ca` says that this restored node has found a CA running, which the
-    promotion stops.
+    `outcome` is `promoted`, `confirmed`, `asked` (the running primary is handing over), `released`
+    (a held copy of a standby is no longer held) or `would` (dry run). `replaces_running_ca` says
+    that this restored node has found a CA running, which the promotion stops.
     """
 
     outcome: Text

@@ -12,6 +12,9 @@ from broker.wire.notifications import NotifiedAlert
 from broker.wire.problems import HealthProblems
 from broker.wire.roster import AuthenticatedPeer
 from broker.wire.signed_statements import KeyHolderRoleReport, SignedStatementGossip
+from broker.wire.twins import TwinSearch
+
+KNOWN_AT_MAX = 4
 
 
 class MDNSAnnouncement(Body, frozen=True):
@@ -34,7 +37,7 @@ class FailoverPlan(Reply, frozen=True, tag="failover-plan"):
     If `announce` is None, the worker withdraws the advertisement. `targets` are the other CA key
     holders, and `elsewhere` lists the same nodes at other addresses where they might be.
     `claim` (this node's role report, or None if it has no role) and `gossip` (its latest signed
-    statements) are sent with each probe.
+    statements) are sent with each probe. `twins` says where to look for copies of this node.
     """
 
     announce: MDNSAnnouncement | None
@@ -45,6 +48,7 @@ class FailoverPlan(Reply, frozen=True, tag="failover-plan"):
     claim: KeyHolderRoleReport | None = None
     gossip: SignedStatementGossip = SignedStatementGossip()
     elsewhere: tuple[NodeEndpoint, ...] = ()
+    twins: TwinSearch | None = None
 
 
 @with_schema_name("Hint")
@@ -97,7 +101,7 @@ class HelloAnswer(Reply, frozen=True, tag="hello-answer"):
     `unreached` says why this node cannot reach the caller, and is empty if it can. `known` lists
     the active alerts that this node has sent notifications for; it is null if the node sends none
     or is not the primary. `problems` are those that the node shares with other key holders, or null
-    if it cannot say.
+    if it cannot say. `known_at` are the addresses at which this node's roster has the caller.
     """
 
     claim: KeyHolderRoleReport
@@ -106,6 +110,7 @@ class HelloAnswer(Reply, frozen=True, tag="hello-answer"):
     known: tuple[NotifiedAlert, ...] | None = None
     problems: HealthProblems | None = None
     slots: SlotReport | None = None
+    known_at: Annotated[tuple[Text, ...], Meta(max_length=KNOWN_AT_MAX)] = ()
 
 
 @with_schema_name("Sighting")
@@ -118,6 +123,7 @@ class PeerProbeResult(Body, frozen=True):
     and `known` lists the alerts that it has sent. `refusal_reason` is the reason of the error.
     `problems` are those that the peer shares with other key holders, or null if it cannot say.
     `hung_up` means that it closed the connection, as TLS servers do to an expired certificate.
+    `known_at` are the addresses at which the peer's roster has this node.
     """
 
     host: Host
@@ -133,6 +139,7 @@ class PeerProbeResult(Body, frozen=True):
     problems: HealthProblems | None = None
     slots: SlotReport | None = None
     hung_up: bool = False
+    known_at: tuple[Text, ...] = ()
 
 
 class ReportProbeResults(Request, frozen=True, tag="report-sightings"):

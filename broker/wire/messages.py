@@ -50,6 +50,7 @@ from broker.wire import (
     sharing,
     ssh,
     tokens,
+    twins,
     watchdog,
     work,
 )
@@ -71,7 +72,7 @@ _MODULES = (
     reclaim,
     reporters,
     recovery_kit,
-    *(replication, rollover, root_key, roster, key_slots, ssh, tokens, watchdog, work),
+    *(replication, rollover, root_key, roster, key_slots, ssh, tokens, twins, watchdog, work),
 )
 """Every module that defines requests or replies. Messages defined elsewhere cannot be decoded."""
 

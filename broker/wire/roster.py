@@ -131,7 +131,8 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     revoked, because the member never proved that they are its own. `open_invite_id` is the reusable
     invite that enrolled the member, if it is neither revoked nor expired. `ca_key` is `held` if the
     member had the key of a CA that is still trusted; revoke it with `stolen` to report a theft. It
-    is then `stolen` for as long as the problem `ca.key_exposed` lasts.
+    is then `stolen` for as long as the problem `ca.key_exposed` lasts. `cloned` is as in
+    `EnforcementView`.
     """
 
     host: ids.Host
@@ -150,6 +151,7 @@ class RevocationAnswer(Reply, frozen=True, tag="revocation-answer"):
     open_invite_id: ids.Hex = ""
     ca_key: ids.CAKeyCustody = "none"
     alert_secrets: KnownAlertSecrets = KnownAlertSecrets()
+    cloned: tuple[ids.Host, ...] = ()
 
 
 @endpoint(

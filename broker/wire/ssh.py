@@ -167,7 +167,8 @@ class SSHRevocationAnswer(Reply, frozen=True, tag="ssh-revocation-answer"):
     `already` means that all of it had been revoked before. `covers_keys` says that the hosts' lists
     have the keys, and `covers_label` that they also end the label's unrecorded certificates;
     `obstacle` says why not. `restored_at` is set if the ledger may have lost some of the keys.
-    `blocked` names the person who can no longer sign in, because the label is theirs.
+    `blocked` names the person who can no longer sign in, because the label is theirs. `cloned` is
+    as in `EnforcementView`.
     """
 
     fingerprints: tuple[ids.Text, ...]
@@ -182,6 +183,7 @@ class SSHRevocationAnswer(Reply, frozen=True, tag="ssh-revocation-answer"):
     obstacle: ids.Text = ""
     restored_at: ids.UnixSeconds | None = None
     blocked: ids.Text = ""
+    cloned: tuple[ids.Host, ...] = ()
 
 
 @endpoint(

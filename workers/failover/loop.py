@@ -14,7 +14,7 @@ from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.runtime.paths import Paths
 from broker.common.settings.sections import Settings
-from broker.wire import failover_probes
+from broker.wire import failover_probes, twins
 from broker.wire.base import Ack, Event
 from broker.wire.events import BundleChanged, CALockStateChanged, CertificateChanged, RoleChanged
 from broker.wire.ids import Service
@@ -53,6 +53,7 @@ class FailoverLoop:
         self.period_ms = settings.failover.tick.ms
         self._mdns = mdns
         self._fanout: ParallelPeerCaller[NodeEndpoint] = ParallelPeerCaller(open_session)
+        self._twin_calls: ParallelPeerCaller[NodeEndpoint] = ParallelPeerCaller(open_session)
         self._log_dedup = LogDeduplicator()
         self._reported: tuple[str, failover_probes.ReportProbeResults] | None = None
 
@@ -74,6 +75,7 @@ class FailoverLoop:
         if plan.claim is not None or self._reported != (ctx.broker_boot_id(), report):
             ctx.ask(report, Ack)
             self._reported = (ctx.broker_boot_id(), report)
+        self._call_twins(ctx, waiter, plan.twins, started_ms)
         next_ms = max(0, self.period_ms - (boottime_ms() - started_ms))
         return IterationResult(
             next_in_ms=0 if waiter.interrupted else next_ms,
@@ -129,6 +131,31 @@ class FailoverLoop:
             for result in results
         )
 
+    def _call_twins(
+        self,
+        ctx: WorkerContext,
+        waiter: InterruptibleWait,
+        search: twins.TwinSearch | None,
+        started_ms: int,
+    ) -> None:
+        """Look for copies of this node in the time that the probes have left of this iteration."""
+        self._twin_calls.close_idle_sessions_except(set(search.endpoints) if search else set())
+        if search is None:
+            return
+        longest_ms = compute_probe_timeout_ms(self.period_ms)
+        left_ms = self.period_ms - (boottime_ms() - started_ms)
+        calls = {one: partial(_send_twin_probe, one, search.report) for one in search.endpoints}
+        answers = self._twin_calls.call_peers_in_parallel(
+            calls, waiter, min(longest_ms, max(left_ms, longest_ms // 2))
+        )
+        is_interrupted = waiter.stopping()
+        self._twin_calls.abort_calls(calls)
+        for endpoint, answer in answers.items():
+            report = answer.report if isinstance(answer, twins.TwinAnswer) else None
+            # After an interruption, silence proves nothing, and the broker asks again.
+            if not ctx.stopping() and (report is not None or not is_interrupted):
+                ctx.ask(probe_rules.build_twin_result(search, endpoint, report), Ack)
+
     def _log_probe_result(self, result: failover_probes.PeerProbeResult) -> None:
         if result.claim is None:
             if self._log_dedup.should_log(result.host, result.error):
@@ -162,3 +189,9 @@ def _send_key_holder_probe(
     target: NodeEndpoint, hello: KeyHolderProbeBody, session: PeerSessionProtocol
 ) -> failover_probes.HelloAnswer:
     return session.call(target, "POST", "/v1/hello", hello, failover_probes.HelloAnswer)
+
+
+def _send_twin_probe(
+    target: NodeEndpoint, report: twins.TwinReport, session: PeerSessionProtocol
+) -> twins.TwinAnswer:
+    return session.call(target, "POST", "/v1/twin", report, twins.TwinAnswer)

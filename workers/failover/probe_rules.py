@@ -14,7 +14,7 @@ import msgspec
 from broker.common.errors import ErrorCode, MeshError, PeerUnreachableError
 from broker.common.settings.advertised_addresses import is_in_networks, is_private_address
 from broker.common.text import replace_unprintable
-from broker.wire import failover_probes
+from broker.wire import failover_probes, twins
 from broker.wire.hostname import HOST_LENGTH_MAX, LABEL_LENGTH_MAX
 from broker.wire.mdns_name import is_service_advertising_host
 from broker.wire.mesh_api import KeyHolderProbeBody
@@ -133,6 +133,7 @@ def make_probe_result(
                 known=answer.known,
                 problems=answer.problems,
                 slots=answer.slots,
+                known_at=answer.known_at,
             )
         case failover_probes.HelloAnswer(claim=claim):
             error: Exception = PeerUnreachableError(
@@ -165,6 +166,13 @@ def build_key_holder_probe_body(plan: failover_probes.FailoverPlan) -> KeyHolder
     Return None if this node has no role to report.
     """
     return None if plan.claim is None else KeyHolderProbeBody(claim=plan.claim, gossip=plan.gossip)
+
+
+def build_twin_result(
+    search: twins.TwinSearch, endpoint: NodeEndpoint, answer: twins.TwinReport | None
+) -> twins.ReportTwinAnswer:
+    instance = search.report.standing.instance
+    return twins.ReportTwinAnswer(instance, endpoint.addresses[0], endpoint.mesh_port, answer)
 
 
 def mark_probe_result_if_unreachable(

@@ -5,6 +5,7 @@ from broker.wire import replication as wire
 from broker.wire.acme import ACMERelayBody, HandleRelayedACMERequest, RelayedACMEReply
 from broker.wire.base import Ack
 from broker.wire.revocation_reports import ReportRevocations, RevocationProof, RevocationsAdopted
+from broker.wire.twins import TwinAnswer, TwinProbe, TwinReport
 from workers.gateway.request_rules import OCTET_STREAM, build_journal_page_response
 from workers.shared.httpserver.routes import (
     BrokerRequester,
@@ -115,6 +116,16 @@ REPLICA_ROUTES = (
             request.peer, request.get_typed_body(RevocationProof)
         ),
         reply=RevocationsAdopted,
+        timeout_ms=MERGE_TIMEOUT_MS,
+    ),
+    Route(
+        method="POST",
+        path="/v1/twin",
+        summary="Exchange reports and trust bundles with a copy of this key holder's disk.",
+        body=TwinReport,
+        body_bytes=MERGE_BODY_BYTES,
+        build_request=lambda request: TwinProbe(request.peer, request.get_typed_body(TwinReport)),
+        reply=TwinAnswer,
         timeout_ms=MERGE_TIMEOUT_MS,
     ),
     Route(

@@ -268,7 +268,8 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     A running primary hands over its role; an unresponsive one is replaced. On a caretaker (a
     primary in restricted mode) or an isolated primary, this confirms that the other key holders are
     down and lifts the restrictions. --force may lose changes that only the old primary has. On a
-    restored node that has found the old machine running, --force stops that machine.
+    restored node that has found the old machine running, or on a held copy of a key holder's disk,
+    --force stops the other machine.
     """
     if force and not dry_run:
         ctx.confirm(_choose_force_question(ctx))
@@ -282,7 +283,7 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
             ctx, "standby-promote", f"{this_node.host} is primary, term {this_node.term}", payload
         )
         return Exit.OK
-    if dry_run or answer.outcome in ("would", "confirmed") or not wait:
+    if dry_run or answer.outcome in ("would", "confirmed", "released") or not wait:
         _print_message_or_json(
             ctx,
             "standby-promote",
@@ -334,6 +335,7 @@ def _describe_promotion(answer: PromotionAnswer) -> str:
         "confirmed": f"confirmed as unrestricted primary, term {answer.term}",
         "asked": "the primary was asked to hand over",
         "promoted": f"primary, term {answer.term}",
+        "released": "no longer held",
     }.get(answer.outcome, f"{answer.outcome}, term {answer.term}")
     return f"{summary}: {answer.detail}" if answer.detail else summary
 

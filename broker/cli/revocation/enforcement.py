@@ -210,9 +210,11 @@ class Report:
             verifiers.append("key_holders")
         for verifier in verifiers:
             self._wait_for(verifier)
-        if "ssh" in self._parts or "proxies" in verifiers:
-            with suppress(MeshError):
-                self._note_former_hosts()
+        with suppress(MeshError):
+            latest = _fetch(self._ctx.create_api_client()).enforcement
+            self._warn_of_clones(latest.cloned)
+            if "ssh" in self._parts or "proxies" in verifiers:
+                self._note_former_hosts(latest.former_hosts)
         for verifier, krl in _KRLS.items():
             if verifier in self._parts and self._is_shown(verifier):
                 is_unused = self._has_match and verifier in self._without_hosts
@@ -228,9 +230,14 @@ class Report:
             _poll(self._ctx, "nodes", self._get_wait_ms("proxies"))
         return {"enforcement": to_json_value(wire.EnforcementReport(**self._parts))}
 
-    def _note_former_hosts(self) -> None:
+    def _warn_of_clones(self, hosts: tuple[str, ...] | None) -> None:
+        self._parts["cloned"] = hosts
+        for host in hosts or ():
+            problem = revocation_report.describe_clone(host, self._ctx.format_command)
+            self._ctx.screen.warn(ProblemCode.STANDBY_CLONED, problem.text, host)
+
+    def _note_former_hosts(self, hosts: tuple[str, ...] | None) -> None:
         """The CA cannot tell whether they still run, because they need not know its address."""
-        hosts = _fetch(self._ctx.create_api_client()).enforcement.former_hosts
         self._parts["former_hosts"] = hosts
         shown = [host for host in hosts or () if self._ctx.verbose or host in self._revoked_hosts]
         if shown and not self._ctx.json:

@@ -35,6 +35,7 @@ def build(
             ssh=hosts.ssh,
             ssh_clients=hosts.ssh_clients,
             former_hosts=hosts.former_hosts,
+            cloned=hosts.cloned or None,
         )
     if proxies is not None:
         checks = _judge_proxies(proxies)
@@ -81,6 +82,14 @@ def format_access(access: wire.Access, person: str = "") -> str:
     """Name an entry, and its owner unless that is the person whom the output is about."""
     owner = "" if access.person in {"", person.lower()} else f" (owned by {access.person})"
     return f"{access.what} {access.name}{owner}"
+
+
+def describe_clone(host: str, command: CommandFormat = _PLAIN) -> Problem:
+    text = (
+        f"two machines run as {host}; the other one, and any host that follows it, may still "
+        f"accept what was revoked: {command('status')}"
+    )
+    return Problem(ProblemCode.STANDBY_CLONED, text, host)
 
 
 def describe_unmatched_block(label: str, command: CommandFormat = _PLAIN) -> Problem:

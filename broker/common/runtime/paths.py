@@ -83,6 +83,11 @@ class Paths(msgspec.Struct, frozen=True, dict=True):
         return self.data / "membership.json"
 
     @cached_property
+    def locations(self) -> Path:
+        """The addresses at which a key holder has run, and whether it has yielded to a copy."""
+        return self.data / "locations.json"
+
+    @cached_property
     def timer(self) -> Path:
         """The file with the seconds between runs. It exists only if the node runs from a timer."""
         return self.data / "timer"

@@ -85,6 +85,7 @@ def destroy_mesh(paths: Paths, params: DestroyParams) -> DestroyResult:
         for path in _list_key_files(paths):
             _overwrite_with_random_bytes(path)
         _remove_key_directories(paths)
+        paths.locations.unlink(missing_ok=True)
         paths.membership.rename(history_dir / paths.membership.name)
         fsync_directory(paths.data)
     except OSError as error:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.models.revocation.checks import check_all, check_member_readmits_nobody
+from tests.models.revocation.copied_ca import start_copy_of_ca
 from tests.models.revocation.limits import limit_lists
 from tests.models.revocation.mesh_changes import MESH_CHANGES
 from tests.models.revocation.model import Run
@@ -18,8 +19,8 @@ from tests.support.revocation.cluster import Cluster, shortened_limits
 EVENTS_PER_SEED = (1, 1, 1, 2, 3)
 LIST_LIMITS = (1_000, 1, 1_000, 1_000, 2)
 """Two seeds in five run with lists so short that they fill up."""
-FIRST_EVENTS = (*[None] * 7, *MESH_CHANGES, rehearse_restore)
-"""Five seeds in thirteen start with a change of the mesh, and one with a rehearsal."""
+FIRST_EVENTS = (*[None] * 6, start_copy_of_ca, *MESH_CHANGES, rehearse_restore)
+"""Seven seeds in thirteen start with a copy of the CA, a change of the mesh or a rehearsal."""
 MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
 
 

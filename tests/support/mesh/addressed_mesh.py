@@ -87,6 +87,7 @@ class AddressedMesh(InProcessMesh):
             probe_rules.mark_probe_result_if_unreachable(r, plan, answers) for r in best
         )
         node.ask(Service.FAILOVER, probes.ReportProbeResults(results, hints), Ack)
+        self.call_twins(node, plan.twins)
 
     def send_heartbeats(self, node: InProcessNode) -> None:
         plan = node.ask(Service.HEARTBEAT, roster.GetHeartbeatPlan(), roster.HeartbeatPlan)

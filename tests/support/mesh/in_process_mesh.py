@@ -97,6 +97,7 @@ from broker.wire.roster import (
     TrustBundleInstalled,
     TrustBundleReply,
 )
+from broker.wire.twins import TwinReport, TwinSearch
 from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
 from tests.support.ledger.schema_copy import copying_schema
 from tests.support.mesh.in_process_broker import (
@@ -107,7 +108,7 @@ from tests.support.mesh.in_process_broker import (
     make_join_request,
     peer_from_certificate,
 )
-from workers.failover.probe_rules import make_probe_result
+from workers.failover.probe_rules import build_twin_result, make_probe_result
 from workers.heartbeat.heartbeat_rules import build_heartbeat, omit_unneeded_reports
 
 R = TypeVar("R", bound=Reply)
@@ -364,6 +365,7 @@ class InProcessMesh:
     def probe(self, node: InProcessNode) -> None:
         """Simulate one iteration of the node's failover worker, which probes its peers."""
         plan = node.ask(Service.FAILOVER, GetFailoverPlan(), FailoverPlan)
+        self.call_twins(node, plan.twins)
         if plan.claim is None:
             return
         results = []
@@ -380,6 +382,17 @@ class InProcessMesh:
                     msgspec.structs.replace(make_probe_result(target, answer), address="")
                 )
         node.ask(Service.FAILOVER, ReportProbeResults(tuple(results)), Ack)
+
+    def call_twins(self, node: InProcessNode, search: TwinSearch | None) -> None:
+        """Simulate the failover worker's calls to possible copies of its node."""
+        for endpoint in search.endpoints if search else ():
+            answer = None
+            with suppress(MeshError):
+                answer = self._call_twin(node, endpoint, search.report)
+            node.ask(Service.FAILOVER, build_twin_result(search, endpoint, answer), Ack)
+
+    def _call_twin(self, _node: InProcessNode, _target: NodeEndpoint, _report: TwinReport):
+        raise PeerUnreachableError("no route")
 
     def send_heartbeats(self, node: InProcessNode) -> None:
         """Simulate one iteration of the heartbeat worker."""

@@ -220,6 +220,15 @@ def _make_request_body(mesh: Mesh, identity: ClientIdentity, row: str) -> Any:
                 mesh.send_member_request(mesh.primary, "GET", "/v1/bundle").body
             )
         },
+        "POST /v1/twin": lambda: {
+            "member_id": "00",
+            "standing": {"instance": "00"},
+            "role": "primary",
+            "mesh_port": 1,
+            "term": term,
+            "sequence": 0,
+            "hash": "",
+        },
         "POST /v1/backup-copy": lambda: {"digest": "0" * 64, "offset": 0},
         "POST /v1/standby/accept": make_standby_accept_body,
         "POST /v1/unlock/keep": lambda: {

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from broker.cli.node.reload_plan import get_settings_sections_for_service
 from broker.common.errors import MalformedMessageError
+from broker.server.cluster.failover import clone_detection
 from broker.wire.api import get_endpoint
 from broker.wire.approval import JoinApprovalRequest
 from broker.wire.base import Reply
@@ -145,6 +146,14 @@ def test_revocations_lead_to_a_report_that_lists_access_only_for_admins(
     page = fetch(site, reader, "/guests/anna?report=device&name=anna")
     assert "reach-key_holders" in page
     assert "token revoke" not in page
+
+
+def test_report_warns_while_a_key_holder_runs_on_two_machines(site, monkeypatch):
+    admin, path = site.grant("alice", "admin"), "/guests/anna?report=device&name=anna"
+    add_device(site, "anna")
+    assert "Two machines run as" not in fetch(site, admin, path)
+    monkeypatch.setattr(clone_detection, "find_observed", lambda *_: {"atlas": ()})
+    assert "Two machines run as atlas" in fetch(site, admin, path)
 
 
 def test_pages_say_which_wildcard_browsers_reject(site: PermanentDashboard, monkeypatch) -> None:

@@ -253,7 +253,7 @@ def revoke_ca(ctx: CLIContext, *, current: bool, dry_run: bool, reason: str, wai
     report = enforcement.Report(ctx)
     if not dry_run:
         report.add("ssh", get_reach(answer.revocation))
+    payload = report.finish([]) | {"changed": not already, "dry_run": dry_run}
     if ctx.json:
-        payload = report.finish([]) | {"changed": not already, "dry_run": dry_run}
         ctx.screen.print_json("ssh-revoke-ca", to_json_value(answer) | payload)
     return Exit.OK if dry_run else get_exit_status(answer.revocation)

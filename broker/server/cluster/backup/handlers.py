@@ -12,6 +12,7 @@ from broker.server.cluster.failover import (
     member_queries,
     post_restore,
     replacement_poll,
+    twin_search,
 )
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import DEFERRED, Caller, DeferredReply
@@ -156,6 +157,7 @@ def record_member_bundle_after_restore(
             member_queries.record_fetch_result(failover, batch, host, answered=False)
     if body is None:
         return Ack()
+    twin_search.record_bundle(failover, body, caller.now_ms)
     if backups.node.hold_reason() and not request.member_id:
         post_restore.record_poll_answer(failover, batch, host, body, request.bundle)
     elif not replacement_poll.record_answer(failover, batch, request, body, caller):

@@ -1,7 +1,8 @@
 """Detect cloned key holders, from this node's own observations and from other nodes' reports.
 
-A node cannot detect its own clone, because neither copy contacts itself. Each key holder therefore
-lists the clones it sees in its role report, which is how the cloned node finds out.
+A key holder finds its own clone through `cluster.failover.twins`, if the two can reach each other.
+It notices another's by the alternating instance IDs. Each lists the clones that it has observed in
+its role report, so that all key holders know.
 """
 
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from collections.abc import Iterator
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.units import Millis
+from broker.server.cluster.failover import twins
 from broker.server.cluster.failover.state import FailoverState
 from broker.wire.problems import Action, Problem, ProblemCode, build_problem
 from broker.wire.signed_statements import KeyHolderRoleReport
@@ -26,9 +28,18 @@ def record_instance_id(
         log(EventName.MEMBER_DOUBLED, host=claim.host, addresses=addresses)
 
 
+def find_observed(failover: FailoverState, now_ms: Millis) -> dict[str, tuple[str, ...]]:
+    """Return the cloned key holders that this node has observed itself, with their addresses."""
+    clones = failover.gossip.clones.find_cloned_hosts(now_ms)
+    if addresses := _list_twin_addresses(failover, now_ms):
+        own = (location.address for location in failover.twins.record.own[:1])
+        clones[failover.node.host] = (*own, *addresses)
+    return clones
+
+
 def find_cloned_key_holders(failover: FailoverState, now_ms: Millis) -> dict[str, tuple[str, ...]]:
     """Return the cloned key holders, each with its known addresses."""
-    clones = failover.gossip.clones.find_cloned_hosts(now_ms)
+    clones = find_observed(failover, now_ms)
     if failover.node.election is None:
         return clones
     since_ms = Millis(now_ms - failover.settings.failover.grace.ms)
@@ -41,6 +52,9 @@ def find_cloned_key_holders(failover: FailoverState, now_ms: Millis) -> dict[str
 def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> Iterator[Problem]:
     """Yield a warning with recovery steps for each cloned key holder."""
     for host, addresses in find_cloned_key_holders(failover, now_ms).items():
+        if host == failover.node.host and _list_twin_addresses(failover, now_ms):
+            yield _describe_twins(failover, now_ms)
+            continue
         where = f" ({' and '.join(addresses)})" if len(addresses) > 1 else ""
         yield build_problem(
             ProblemCode.STANDBY_CLONED,
@@ -51,3 +65,48 @@ def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> 
             ),
             host,
         )
+
+
+def is_known_to_operator(failover: FailoverState, host: str, now_ms: Millis) -> bool:
+    """Return whether an operator has chosen this machine over each of its running twins."""
+    running = failover.twins.list_running(now_ms) if host == failover.node.host else []
+    choices = failover.twins.record.choices
+    return bool(running) and all(one.report.standing.choices < choices for one in running)
+
+
+def _list_twin_addresses(failover: FailoverState, now_ms: Millis) -> list[str]:
+    locations = [contact.location for contact in failover.twins.list_running(now_ms)]
+    if (hold := twins.get_hold(failover)) is not None:
+        locations.append(hold.location)
+    return sorted({location.address for location in locations})
+
+
+def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
+    """Advise switching the held machine off, but only once the other has its revocations."""
+    host = failover.node.host
+    others = " and ".join(_list_twin_addresses(failover, now_ms))
+    running = failover.twins.list_running(now_ms)
+    text = f"two machines run as {host}, one from a copy of the other's disk: this one and {others}"
+    promote = "certmesh standby promote --force"
+    if twins.get_hold(failover) is None:
+        text += ". This one goes on"
+        advice = (
+            f"switch off {others} when its own status says so, or to use it instead, run there: "
+            f"{promote}. If the copy is not yours, the CA key is compromised: "
+            "certmesh ca rollover start"
+        )
+        return build_problem(ProblemCode.STANDBY_CLONED, text, Action(advice=advice), host)
+    text += ". This one is held, and signs nothing"
+    if not running:
+        advice = f"{others} does not answer; start it, or if it is permanently gone"
+    elif any(twins.has_adopted_own_bundle(failover, one.report) for one in running):
+        advice = (
+            f"switch this machine off, as {others} has its revocations; or to use this one "
+            "instead, and lose the other's later records except its revocations"
+        )
+    else:
+        advice = (
+            f"keep both running and unlocked until {others} has this machine's revocations; or to "
+            "use this one instead"
+        )
+    return build_problem(ProblemCode.STANDBY_CLONED, text, Action(promote, advice=advice), host)

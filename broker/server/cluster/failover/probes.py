@@ -12,7 +12,14 @@ from broker.common.settings.advertised_addresses import filter_ip_literals
 from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import Millis
 from broker.server.authority.keys import root_key
-from broker.server.cluster.failover import address_search, clone_detection, fencing, reachability
+from broker.server.cluster.failover import (
+    address_search,
+    clone_detection,
+    fencing,
+    reachability,
+    twin_search,
+    twins,
+)
 from broker.server.cluster.failover.gossip import (
     build_outgoing_gossip,
     verify_peer_heartbeats_and_journal_head,
@@ -39,13 +46,14 @@ HINTS_MAX = 64
 
 @handler(by=Service.FAILOVER)
 def plan_failover_probes(
-    failover: FailoverState, _batch: Batch, caller: Caller, _request: wire.GetFailoverPlan
+    failover: FailoverState, batch: Batch, caller: Caller, _request: wire.GetFailoverPlan
 ) -> wire.FailoverPlan:
     """Tell the failover worker what to announce by mDNS, which peers to probe, and what to send."""
     node = failover.node
     membership = node.membership
     reachability.reset_member_silence_timer_if_needed(failover, caller.now_ms)
-    claim = build_own_role_report(failover, caller.now_ms)
+    is_held = twins.get_hold(failover) is not None
+    claim = None if is_held else build_own_role_report(failover, caller.now_ms)
     targets = (
         node.get_other_key_holder_endpoints().values()
         if membership and node.own_certificate.present and not node.is_proven_revoked
@@ -60,6 +68,7 @@ def plan_failover_probes(
         claim=claim,
         gossip=build_outgoing_gossip(failover, caller.now_ms, caller.now),
         elsewhere=address_search.list_probe_candidates(failover, targets) if claim else (),
+        twins=twins.plan_search(failover, batch, caller),
     )
 
 
@@ -78,9 +87,12 @@ def handle_key_holder_probe(
     if failover.node.is_proven_revoked:
         # An answer would keep the caller from looking for the machine that has this name now.
         raise PeerUnreachableError(failover.node.explain_fence())
+    if reason := twins.explain_hold(failover):
+        raise PeerUnreachableError(f"this machine is {reason}")
     is_removed = request.claim.role == "primary" and _is_active_member_without_ca_role(
         failover, request.peer
     )
+    known_at: tuple[str, ...] = ()
     if not is_removed:
         try:
             holder = peer_auth.authorize_key_holder(failover.node, batch, caller, request.peer)
@@ -89,6 +101,7 @@ def handle_key_holder_probe(
             raise
         if request.claim.host != holder.host:
             raise NotAMemberError(f"{holder.host} claims to be {request.claim.host[:64]!r}")
+        known_at = holder.addresses[: wire.KNOWN_AT_MAX]
         address_search.record_lead(failover, holder.host, (request.peer.address,), by=holder.host)
         clone_detection.record_instance_id(
             failover, request.claim, request.peer.address, caller.now_ms
@@ -111,6 +124,7 @@ def handle_key_holder_probe(
         failover.known_alerts(),
         failover.report_problems(),
         failover.report_slots(),
+        known_at,
     )
 
 
@@ -170,6 +184,7 @@ def record_probe_results(
         if claim is None or claim.host != probe.host or probe.host not in holders:
             continue
         clone_detection.record_instance_id(failover, claim, probe.address, caller.now_ms)
+        twin_search.record_leads(failover, probe.known_at, caller.now_ms)
         observation = verify_peer_heartbeats_and_journal_head(
             failover, caller.now_ms, probe.host, probe.gossip, claim
         )
@@ -233,7 +248,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         reason=reason if standby or is_offline else "",
         called=election.is_promotion_requested(now_ms),
         life=failover.core.boot_id,
-        doubled=tuple(failover.gossip.clones.find_cloned_hosts(now_ms))[:CLONES_MAX],
+        doubled=tuple(clone_detection.find_observed(failover, now_ms))[:CLONES_MAX],
         visit=reachability.build_last_member_contact_report(failover, now_ms),
         features=failover.report_features(now_ms),
         rules=takeover.describe(node.settings.failover),

@@ -7,7 +7,8 @@ from broker.common.errors import (
     NotPrimaryError,
     WithheldError,
 )
-from broker.server.cluster.failover import fencing, post_restore, recovery_reviews
+from broker.common.units import Millis
+from broker.server.cluster.failover import fencing, post_restore, recovery_reviews, twins
 from broker.server.cluster.failover.handover import (
     choose_standby_for_handover,
     prepare_for_shutdown,
@@ -25,6 +26,7 @@ from broker.server.cluster.failover.takeover import (
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
+from broker.server.rules.failover_election.election import Election
 from broker.server.rules.failover_election.phases import Phase
 from broker.wire.events import RoleChanged
 from broker.wire.failover import (
@@ -56,6 +58,8 @@ def promote_this_node(
             f"{node.host} does not have the CA key",
             hint=f"on the primary: certmesh standby nominate {node.host}",
         )
+    if twins.get_hold(failover) is not None:
+        return twins.release(failover, batch, caller, request)
     if failover.restored is not None and failover.restored.promotion_blocked_reason:
         return _promote_restored_node(failover, batch, caller, request)
     if node.fenced_by:
@@ -76,15 +80,7 @@ def promote_this_node(
             else "if the primary is running: certmesh standby sync; if it is gone for good, "
             f"{recovery_reviews.describe_forced_takeover(node)}: certmesh standby promote --force",
         )
-    silent_ms = election.silent_ms(caller.now_ms)
-    is_alive = silent_ms < election.config.timing.suspect_primary_after_ms and not request.force
-    leader = election.leader.host if election.leader else "the primary"
-    if leader == node.host:
-        detail = f"{leader} gave up the primary role, and no other host is known to have taken it"
-    elif is_alive:
-        detail = f"{leader} responded a moment ago, and is asked to hand over"
-    else:
-        detail = f"{leader} is not responding"
+    detail = _describe_primary(election, node.host, caller.now_ms, is_forced=request.force)
     if request.dry_run:
         return PromotionAnswer("would", election.highest_term + 1, detail)
     election.request_promotion(caller.now_ms, force=request.force)
@@ -114,6 +110,16 @@ def step_down(
         cause = f"requested by {request.operator}"
         start_handover(failover, batch, successor, cause, caller.now_ms)
     return StepDownAnswer(successor, failover.ledger.term)
+
+
+def _describe_primary(election: Election, host: str, now_ms: Millis, *, is_forced: bool) -> str:
+    leader = election.leader.host if election.leader else "the primary"
+    if leader == host:
+        return f"{leader} gave up the primary role, and no other host is known to have taken it"
+    is_alive = election.silent_ms(now_ms) < election.config.timing.suspect_primary_after_ms
+    if is_alive and not is_forced:
+        return f"{leader} responded a moment ago, and is asked to hand over"
+    return f"{leader} is not responding"
 
 
 def _overrule_fence(

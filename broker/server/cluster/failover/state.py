@@ -10,6 +10,7 @@ from broker.common.units import Millis
 from broker.server.authority.keys.state import AuthorityState
 from broker.server.cluster.failover.live_ca_search import LiveCA
 from broker.server.cluster.failover.restore_poll import PostRestoreMemberPoll
+from broker.server.cluster.failover.twin_state import TwinState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.core.subsystem import Subsystem
@@ -254,6 +255,7 @@ class FailoverState(Subsystem):
             is any, no trust bundle stops this node either.
         sightings: The replaced machines that have answered, by member ID.
         replaced_leads: Unconfirmed addresses of the replaced machines, by member ID.
+        twins: Other machines with this node's identity.
         takeover_ms: How long the mesh had no primary before this node took over.
         on_step_down: Callbacks that other subsystems run when this node stops being the primary.
         known_alerts: Callback that returns the alerts already sent to operators.
@@ -287,6 +289,7 @@ class FailoverState(Subsystem):
     overruled: set[str] = msgspec.field(default_factory=set)
     sightings: dict[str, OldMachineContact] = msgspec.field(default_factory=dict)
     replaced_leads: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    twins: TwinState = msgspec.field(default_factory=TwinState)
     takeover_ms: int | None = None
     on_step_down: tuple[Callable[[], None], ...] = ()
     known_alerts: Callable[[], tuple[NotifiedAlert, ...] | None] = _default_known_alerts_callback

@@ -55,8 +55,10 @@ def renew_or_read_leader_lease_if_due(
 
 
 def _query_leader_lease(failover: FailoverState, election: LeasedElection, now_ms: Millis) -> None:
+    # A held twin shares its lease with the other machine, and must not keep it alive.
+    is_holder = election.role == "primary" and failover.twins.record.hold is None
     try:
-        row = failover.ledger.lease(election.term if election.role == "primary" else None)
+        row = failover.ledger.lease(election.term if is_holder else None)
     except StorageError as failure:
         record_storage_failure(failover.core, failure)
         return

@@ -10,10 +10,11 @@ from broker.server.authority.keys import machine_key
 from broker.server.authority.keys.rollover_keys import get_fingerprint_of_ca_to_fetch
 from broker.server.authority.revocation import memory as revocation_memory
 from broker.server.authority.signing import former_membership
-from broker.server.cluster.failover import member_queries
+from broker.server.cluster.failover import member_queries, twins
 from broker.server.cluster.failover.gossip import verify_journal_head
 from broker.server.cluster.failover.handover import finish_handover
 from broker.server.cluster.failover.role import sync_role_with_roster
+from broker.server.cluster.failover.state import FailoverState
 from broker.server.cluster.failover.takeover import promote_to_primary
 from broker.server.cluster.replication import long_poll
 from broker.server.cluster.replication.logic import pages
@@ -94,11 +95,10 @@ def get_next_replication_task(
         return wire.RosterSyncPlan("collect", reason=failover.restored.promotion_blocked_reason)
     if member_queries.has_pending_fetches(failover) or failover.replacement_poll.due:
         return wire.RosterSyncPlan("collect", reason="a member may know of lost revocations")
-    if node.membership is None or node.role == "primary":
-        return wire.RosterSyncPlan(
-            "none",
-            reason="no mesh" if node.membership is None else "this is the primary",
-        )
+    if node.membership is None:
+        return wire.RosterSyncPlan("none", reason="no mesh")
+    if reason := _explain_not_following(failover):
+        return wire.RosterSyncPlan("none", reason=reason)
     source = node.get_remote_primary_endpoint()
     if source is None and node.role == "member" and node.mesh_view.bundle is None:
         # Offline since joining, so the only known node is the one it joined through.
@@ -118,6 +118,12 @@ def get_next_replication_task(
         plan,
         report=revocation_memory.pick_proof_for_primary(node, caller.now_ms),
         retry_report=True,
+    )
+
+
+def _explain_not_following(failover: FailoverState) -> str:
+    return (
+        "this is the primary" if failover.node.role == "primary" else twins.explain_hold(failover)
     )
 
 

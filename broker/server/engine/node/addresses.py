@@ -32,11 +32,17 @@ def load_advertised(node: NodeState) -> None:
         node.known_addresses = msgspec.msgpack.decode(stored, type=tuple[str, ...])
 
 
+def choose_current(node: NodeState) -> tuple[str, ...]:
+    """Detect this machine's addresses, and return those to advertise."""
+    routed = routed_addresses(_get_followed_primary_addresses(node))
+    available = () if routed else detect_addresses()  # slow, and only needed without a route
+    return choose_advertised_addresses(node.known_addresses, routed, available, is_local_address)
+
+
 def refresh_advertised_addresses(node: NodeState, batch: Batch) -> None:
     """Detect a change of this machine's addresses, and persist and advertise the new ones."""
-    before, routed = node.known_addresses, routed_addresses(_get_followed_primary_addresses(node))
-    available = () if routed else detect_addresses()  # slow, and only needed without a route
-    current = choose_advertised_addresses(before, routed, available, is_local_address)
+    before = node.known_addresses
+    current = choose_current(node)
     if current != before:
         node.known_addresses = current
         batch.on_rollback.append(lambda: setattr(node, "known_addresses", before))

@@ -162,6 +162,8 @@ class NodeState(Subsystem):
         followers: The standbys' replication progress, while this node is the primary.
         is_ca_unlocked: Callback that returns whether the CA key is usable here.
         hold_reason: Callback that returns why this node must not be the primary yet, or "".
+        explain_twin_search: Callback that returns why a starting primary waits for a possible
+            copy of itself, or ""; see `cluster.failover.twin_search`.
         fence: See `cluster.failover.fencing`.
         is_asking_members: Whether this primary waits for the members' word that it was not
             replaced; see `cluster.failover.replacement_poll`.
@@ -190,6 +192,7 @@ class NodeState(Subsystem):
     followers: StandbyProgressTracker | None = None
     is_ca_unlocked: Callable[[], bool] = lambda: False
     hold_reason: Callable[[], str] = str
+    explain_twin_search: Callable[[], str] = str
     fence: Fence = Fence()
     is_asking_members: bool = False
     own_copies: CopyReport | None = None
@@ -437,8 +440,9 @@ class NodeState(Subsystem):
         )
 
     def _explain_asking(self) -> str:
-        is_asking = self.is_asking_members and self.role == "primary"
-        return "it is asking the other hosts whether it was replaced" if is_asking else ""
+        if self.is_asking_members and self.role == "primary":
+            return "it is asking the other hosts whether it was replaced"
+        return self.explain_twin_search()
 
     def _read_election_inputs(self, unready: str, held: str) -> ElectionInputs:
         head = self.ledger.head

@@ -1,6 +1,7 @@
 """Which hosts enforce the revocations of members, guests, people and SSH users."""
 
 from broker.common.display import revocation_report
+from broker.server.cluster.failover import clone_detection
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
@@ -41,6 +42,7 @@ def get_enforcement(
         wire.Reach(*ssh_enforcement.summarize(node, version, caller.now)),
         wire.Reach(*ssh_enforcement.summarize(node, version, caller.now, "host")),
         ssh_enforcement.list_former_hosts(node),
+        tuple(clone_detection.find_cloned_key_holders(roster.failover, caller.now_ms)),
     )
 
 

@@ -37,6 +37,7 @@ from broker.server.cluster.failover import (
     member_queries,
     post_restore,
     reachability,
+    twins,
 )
 from broker.server.cluster.failover.gossip import (
     build_outgoing_gossip,
@@ -159,6 +160,8 @@ def _admit_sender(
 ) -> MemberRow:
     """Return the member that sent a heartbeat, or raise if this node must not answer it."""
     node = roster.node
+    if reason := twins.explain_hold(roster.failover):  # the member must look for the other one
+        raise NotPrimaryError(f"this machine is {reason}")
     try:
         member = peer_auth.authorize_member(node, batch, caller, request.peer)
     except MeshError:
@@ -363,7 +366,8 @@ def prepare_heartbeat(
     targets: tuple[NodeEndpoint, ...] = ()
     elsewhere: tuple[NodeEndpoint, ...] = ()
     endpoint = None
-    if membership is not None and node.role != "primary" and own.present:
+    is_follower = node.role != "primary" and twins.get_hold(roster.failover) is None
+    if membership is not None and is_follower and own.present:
         known = address_search.list_known_endpoints(roster.failover)
         elsewhere = address_search.list_candidates(roster.failover, known)
         targets = (

@@ -13,6 +13,7 @@ from broker.server.authority.names import guest_text
 from broker.server.authority.revocation import lost_entries, unknown_certificates
 from broker.server.authority.revocation.record import record_revocation, require_recorded
 from broker.server.authority.signing import expiry_dates
+from broker.server.cluster.failover import clone_detection
 from broker.server.cluster.replication import key_custody, theft_reviews
 from broker.server.cluster.replication.long_poll import count_live_and_caught_up_standbys
 from broker.server.engine.core.batch import Batch
@@ -326,6 +327,7 @@ def _build_revocation_report(
         standbys_durable=durable,
         lacking=enforcement.lacking,
         away=enforcement.away,
+        cloned=tuple(clone_detection.find_cloned_key_holders(roster.failover, caller.now_ms)),
     )
 
 

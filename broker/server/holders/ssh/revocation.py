@@ -10,6 +10,7 @@ from broker.server.authority.revocation.ssh_trust import (
     list_revoked_key_ids,
     list_revoked_label_ids,
 )
+from broker.server.cluster.failover import clone_detection
 from broker.server.engine.core.batch import Batch, StandbyTooOldError
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
@@ -68,6 +69,7 @@ def revoke_ssh_user(
         covers_label=_covers_label(ledger, request.label, wanted, possible),
         obstacle="; ".join(f"{error.detail}; {error.hint}" for error in obstacles)[:1024],
         restored_at=gaps.find_open(roster.ledger).restored_at if request.label else None,
+        cloned=tuple(clone_detection.find_cloned_key_holders(roster.failover, caller.now_ms)),
     )
 
 
@@ -274,6 +276,7 @@ def revoke_ssh_ca(
         tuple(format_fingerprint(key) for _, _, key in targets),
         not new,
         *check_hosts(roster, caller, is_pending=request.dry_run and bool(new)),
+        cloned=tuple(clone_detection.find_cloned_key_holders(roster.failover, caller.now_ms)),
     )
     stranded = _list_hosts_trusting_only(roster, {pin for _, pin, _ in targets})
     return wire.SSHCARevocationAnswer(revocation, tuple(sorted(holders)[:HOSTS_MAX]), stranded)

@@ -16,9 +16,10 @@ from broker.server.authority.revocation.limits import iter_limit_warnings
 from broker.server.authority.signing import unlock
 from broker.server.cluster.backup import copy_status
 from broker.server.cluster.backup.schedule import build_backup_warning
-from broker.server.cluster.failover import post_restore, recovery_reviews, replaced_machines
+from broker.server.cluster.failover import post_restore, recovery_reviews, replaced_machines, twins
 from broker.server.cluster.failover.clone_detection import (
     find_cloned_key_holders,
+    is_known_to_operator,
     iter_cloned_key_holder_warnings,
 )
 from broker.server.cluster.replication.reviews import iter_review_warnings
@@ -95,6 +96,8 @@ def collect(
     warnings.extend(services.iter_problems(health.node, entries, at.now))
     if removal.is_removed(health.node):
         return wrong_clock.drop_effects(health, list(removal.iter_relevant(warnings)), at)
+    if twins.get_hold(health.failover) is not None:  # it hears from no host, and so judges none
+        return [problem for problem in warnings if _concerns_held_copy(problem)]
     if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover
         warnings = [p for p in warnings if p.code != ProblemCode.CA_ROLLOVER_UNFINISHED] + stolen
     if health.node.role == "primary":
@@ -136,6 +139,12 @@ def _describe_rehearsal() -> Problem:
     )
 
 
+def _concerns_held_copy(problem: Problem) -> bool:
+    return problem.code in {ProblemCode.STANDBY_CLONED, ProblemCode.CA_LOCKED} or (
+        problem.code.startswith(("process.", "ledger."))
+    )
+
+
 def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
     """Judge the next hosts in turn, so that one beyond the limits of `collect` still alerts."""
     rows = health.ledger.list_members_page(health.page_after, certificates.HOSTS_MAX)
@@ -172,7 +181,10 @@ def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
     ):
         host = problem.subject
         if host in addresses and (member := health.ledger.member_by_host(host)):
-            notice = Notice("member.doubled", member.member_id, host, addresses[host])
+            is_known = is_known_to_operator(health.failover, host, at.now_ms)
+            notice = Notice(
+                "member.doubled", member.member_id, host, addresses[host], is_implied=is_known
+            )
             yield attach(problem, [notice])
         else:
             yield problem

@@ -14,6 +14,7 @@ from broker.server.monitoring.notifications.logic import alerts
 from broker.server.monitoring.notifications.state import AlertScanAndRetryState, NotificationState
 from broker.wire import facts
 from broker.wire.codec import decode_journal_record
+from broker.wire.facts_failover import TWIN_CAUSE
 
 LOCAL_READ_TO = "notices.read_to"
 SCAN_ROWS_MAX = 500
@@ -133,6 +134,8 @@ def _record_promotion_alert(
         notifications, "failover.promoted"
     ):
         return False
+    if fact.cause == TWIN_CAUSE:
+        return False  # the primary has not changed, and `member.doubled` reports the copy
     # The promotion is the first row of its term, so the previous primary wrote the row before it.
     last_row = notifications.ledger.get_row_at_sequence(sequence - 1)
     previous = last_row.node if last_row is not None else ""
