@@ -15,6 +15,7 @@ from broker.common.settings.advertised_addresses import join_host_port
 from broker.common.text import abbreviate_list
 from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
+from broker.wire.problems import ProblemCode
 
 MESH, STANDBY, DISCOVERY = "mesh", "standby", "discovery"
 NEEDS_MEMBERSHIP = "requires a host that the mesh accepts"
@@ -36,6 +37,9 @@ def evaluate_membership(
         rejoin_hint = format_rejoin_hint(
             node.host, node.member_id, node.put_out, node.put_out_reason, format_command
         )
+        for problem in view.problems:  # only the broker knows whether the mesh has another CA
+            if problem.code == ProblemCode.NODE_REMOVED and node.role != "member":
+                rejoin_hint = problem.remedy
         state = describe_rejection(node.put_out_reason)
         yield Finding(MESH, "fail", f"this host is {state}: {node.put_out}", rejoin_hint)
     if node.held:

@@ -22,6 +22,9 @@ CHECK_BY_CODE: dict[str, str] = {
     ProblemCode.MEMBER_OFFLINE: "deployments",
     ProblemCode.NODE_REMOVED: "mesh",
     ProblemCode.PROCESS_DOWN: "processes",
+    ProblemCode.RESTORE_HELD: "mesh",
+    ProblemCode.RESTORE_PRIMARY_SILENT: "mesh",
+    ProblemCode.RESTORE_SUPERSEDED: "mesh",
     ProblemCode.STANDBY_NOT_READY: "standby",
 }
 """The problems that belong to another check."""

@@ -63,14 +63,14 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "health": health.check_health,
     }
 )
-REHEARSAL_CHECKS = frozenset({"settings", "disk", "files", "processes", "ledger", "health"})
-"""The others call hosts and services, or judge a CA that is meant to serve."""
+LOCAL_CHECKS = frozenset({"settings", "disk", "files", "processes", "ledger", "health"})
+"""The others call hosts and services, or judge a CA that serves, which a restore may not."""
 
 
 def run_checks(node: DoctorContext, skipped: Collection[str]) -> Iterator[Finding]:
     """Yield the findings of all checks. A check that raises becomes a failed finding."""
-    if rehearsal.is_marked(node.cli.home):
-        skipped = {*skipped, *(CHECKS.keys() - REHEARSAL_CHECKS)}
+    if rehearsal.is_marked(node.cli.home) or (node.status is not None and node.status.node.held):
+        skipped = {*skipped, *(CHECKS.keys() - LOCAL_CHECKS - {"mesh"})}
     node.settled_checks = set(skipped)
     for name, check in CHECKS.items():
         if name in skipped:

@@ -35,6 +35,11 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
     if view.node.rehearsal:
         _print_rehearsal(ctx, view, problems, mesh.name)
         return
+    if view.node.held and not ctx.verbose:
+        screen.line(f"mesh {mesh.name}: this restored {view.node.host} is not serving as the CA")
+        screen.line()
+        _print_problems(ctx, view, problems)
+        return
     if ctx.verbose:
         status_details.print_details(ctx, view)
     else:

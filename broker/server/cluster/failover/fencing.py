@@ -23,6 +23,7 @@ from broker.server.cluster.failover.takeover import apply_election_effects
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
 from broker.server.engine.node.state import Fence, MembershipRejection, NodeState
+from broker.server.engine.peers.presence import compute_heartbeat_interval_ms
 from broker.wire.backup import SubmitBundleFetchedAfterRestore
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import BundleChanged
@@ -103,6 +104,8 @@ def record_bundle(
         _store(node, batch, Fence(own_id, node.fenced_by or source, rejection, raw))
         node.mesh_view.keep_unstored_bundle(body)
         batch.publish(BundleChanged(body.bundle_sequence))
+    if known is None:
+        failover.replacement_poll.next_ms = now_ms  # the advice depends on whether it answers
     _stop(failover, batch, now_ms)
 
 
@@ -123,12 +126,18 @@ def _stop(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
 
 
 def is_abandoned(node: NodeState, now_ms: Millis) -> bool:
-    """Return whether the mesh has plain members, and none still contacts this node."""
+    """Return whether the mesh has plain members, and none still contacts this node.
+
+    A member that has turned to the successor stops at once, so only its last heartbeat counts.
+    """
     assert node.election is not None
     inputs = node.get_election_inputs()
     holders = set(inputs.get_key_holders_except(node.host))
-    contacts = node.election.contacts.list_recently_contacted_hosts(now_ms)
-    return inputs.others > len(holders) and contacts <= holders
+    contacts = node.election.contacts
+    since_ms = Millis(now_ms - compute_heartbeat_interval_ms(node) * 3 // 2)
+    members = contacts.list_recently_contacted_hosts(now_ms) - holders
+    is_followed = any(contacts.has_contact_since(host, since_ms) for host in members)
+    return inputs.others > len(holders) and not is_followed
 
 
 def record_successor_answer(

@@ -311,17 +311,17 @@ def _record_restore(
     )
 
 
-def format_warning_if_blocked(failover: FailoverState) -> str:
-    """Return the restore warning if it requires an operator's action, otherwise ""."""
+def find_hold(failover: FailoverState) -> Problem | None:
+    """Return the restore's warning if this node cannot go on without an operator."""
     restore = failover.restored
     if (
         restore is None
         or restore.mark.settled
+        or restore.mark.rolled_back
         or restore.poll.decision_on_resuming_as_primary in {"asking", "go"}
     ):
-        return ""
-    warning = find_warning(failover)
-    return warning.text if warning else ""
+        return None
+    return find_warning(failover)
 
 
 def find_warning(failover: FailoverState) -> Problem | None:
@@ -359,12 +359,11 @@ def find_warning(failover: FailoverState) -> Problem | None:
         case "running":
             return build_problem(
                 ProblemCode.RESTORE_HELD,
-                f"this host was restored from a backup, but {poll.status_text}; so this host "
-                "does not take over",
+                f"this host was restored from a backup, but {poll.status_text}",
                 Action(
                     "certmesh standby promote --force",
-                    advice="to replace the other machine, which then stops and loses its changes "
-                    "since the backup",
+                    advice="if this was only a test, switch this machine off; to stop the other "
+                    "machine instead, and give up its changes since the backup",
                 ),
             )
         case "silent":

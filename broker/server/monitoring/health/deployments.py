@@ -172,7 +172,7 @@ def list_of_member(
     if report is not None:
         entries.append(_describe_ssh(node, member.host, report, now))
     if member.host == node.host and removal.is_removed(node):
-        entries = list(map(removal.correct_hint, entries))
+        entries = [removal.correct_hint(node, entry) for entry in entries]
     seen_at = now if member.host == node.host else member.last_seen_at
     entries = [replace(entry, offline=member.offline, observed_at=seen_at) for entry in entries]
     if member.offline or node.deployments.get_host(member.member_id).is_stalled:

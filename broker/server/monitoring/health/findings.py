@@ -40,7 +40,6 @@ from broker.server.monitoring.health import (
     devices,
     expiry,
     hosts,
-    membership,
     removal,
     roles,
     service_grace,
@@ -91,11 +90,14 @@ def collect(
     """Return the warnings of this node and, on a CA node, of its mesh."""
     if health.paths.is_rehearsal:
         return [_describe_rehearsal(), *_iter_process_warnings(health, at)]
+    if held := post_restore.find_hold(health.failover):
+        return [held]  # the rest follows from not serving, or concerns a mesh that has its own CA
     warnings = [*_node_warnings(health, at), *_iter_process_warnings(health, at)]
     entries = roles.drop_awaiting_approval(health, overview)
     warnings.extend(services.iter_problems(health.node, entries, at.now))
     if removal.is_removed(health.node):
-        return wrong_clock.drop_effects(health, list(removal.iter_relevant(warnings)), at)
+        relevant = removal.iter_relevant(health.node, warnings)
+        return wrong_clock.drop_effects(health, list(relevant), at)
     if twins.get_hold(health.failover) is not None:  # it hears from no host, and so judges none
         return [problem for problem in warnings if _concerns_held_copy(problem)]
     if stolen := list(theft.iter_problems(health, at)):  # its remedy covers the rollover
@@ -192,7 +194,7 @@ def _iter_clones(health: HealthState, at: Moment) -> Iterator[Problem]:
 
 def _node_warnings(health: HealthState, at: Moment) -> Iterable[Problem]:
     node = health.node
-    yield from filter(None, (membership.find_problem(health, at),))
+    yield from filter(None, (removal.find_problem(health, at),))
     if health.core.storage is not None:
         yield roles.describe_storage_failure(health, health.core.storage)
     yield from roles.iter_locked_ca(

@@ -8,15 +8,24 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from broker.common.display.rejoin_hint import REVOKED_REASONS
+from broker.common.display.rejoin_hint import (
+    REVOKED_REASONS,
+    describe_rejection,
+    format_rejoin_hint,
+)
+from broker.server.cluster.failover import fencing
+from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
-from broker.server.monitoring.health.finding import Finding
+from broker.server.monitoring.health.finding import Finding, attach
 from broker.server.monitoring.health.rules import get_rule
+from broker.server.monitoring.health.state import HealthState
 from broker.wire.deployments import Deployment
-from broker.wire.problems import Action, Problem
+from broker.wire.problems import Action, Problem, build_problem
 from broker.wire.problems import ProblemCode as Code
 
-HINT = "rejoin the mesh"
+RECLAIM = Action(
+    "certmesh ca reclaim", advice="if that was a mistake, switch that machine off, and run here"
+)
 _OF_OWN_SERVERS = ("service.", Code.SSH_HOST_SETUP)
 _OF_KEY_HOLDERS = ("backup.", "ca.", "primary.", "standby.")
 
@@ -32,21 +41,62 @@ def is_revoked(node: NodeState) -> bool:
     return reason in REVOKED_REASONS and is_removed(node)
 
 
-def correct_hint(entry: Deployment) -> Deployment:
+def _choose_hint(node: NodeState) -> str:
+    """Rejoining erases the CA key, of which a replaced CA may have the only copy."""
+    return "first follow the advice about this host" if node.is_replaced else "rejoin the mesh"
+
+
+def correct_hint(node: NodeState, entry: Deployment) -> Deployment:
     """Do not advise a renewal, which the CA would refuse."""
     if not entry.problem or entry.kind == "host" or entry.state == "waiting" or entry.source:
         return entry
-    return replace(entry, hint=HINT, command="")
+    return replace(entry, hint=_choose_hint(node), command="")
 
 
-def iter_relevant(problems: Iterable[Problem]) -> Iterator[Problem]:
+def iter_relevant(node: NodeState, problems: Iterable[Problem]) -> Iterator[Problem]:
     """Yield the problems of the host itself."""
+    hint = _choose_hint(node)
     for problem in problems:
         code = problem.code
         if code in {Code.CERTIFICATE_RENEWAL_FAILING, Code.MEMBER_RENEWAL_OVERDUE}:
             assert isinstance(problem, Finding)
-            yield replace(problem, remedy=HINT, action=Action(advice=HINT))
+            yield replace(problem, remedy=hint, action=Action(advice=hint))
         elif code.startswith(_OF_OWN_SERVERS) or (
             get_rule(code).scope in {"node", "local"} and not code.startswith(_OF_KEY_HOLDERS)
         ):
             yield problem
+
+
+def find_problem(health: HealthState, at: Moment) -> Problem | None:
+    node = health.node
+    rejection = node.get_membership_rejection()
+    if not rejection.detail:
+        return None
+    assert node.membership is not None
+    rejoin = format_rejoin_hint(node.host, node.membership.member_id, *rejection)
+    text = f"this host is {describe_rejection(rejection.reason)}: {rejection.detail}"
+    if node.fenced_by:
+        text += ". Its servers may admit clients that were revoked since"
+    if node.is_replaced:
+        return _describe_replaced_ca(health, at, text, rejoin)
+    if node.fenced_by:
+        text += ". If no key holder is left, restore a backup on a new machine"
+    return build_problem(Code.NODE_REMOVED, text, Action(advice=f"to rejoin: {rejoin}"))
+
+
+def _describe_replaced_ca(health: HealthState, at: Moment, text: str, rejoin: str) -> Problem:
+    """Advise erasing the key only while another CA answers. An alert is read too late for that."""
+    node = health.node
+    if fencing.find_running_successor(health.failover, at.now_ms):
+        action = Action(
+            advice=f"{RECLAIM.text}; otherwise, erase the CA key that this host still has: "
+            f"certmesh ca destroy; or to rejoin: {rejoin}"
+        )
+    else:
+        text += ". The other machine does not answer, so this may be the only CA"
+        action = replace(RECLAIM, advice="start it, or if it was restored by mistake and is gone")
+    alert = build_problem(
+        Code.RESTORE_REPLACED, f"the CA has stopped, because {node.explain_fence()}", RECLAIM
+    )
+    problem = attach(build_problem(Code.NODE_REMOVED, text, action), ())
+    return replace(problem, effects=(attach(alert, ()),))

@@ -62,12 +62,13 @@ def get_local_node_view(
 
 
 def _get_current_node_view(status: StatusState, caller: Caller) -> wire.NodeView:
+    hold = post_restore.find_hold(status.failover)
     volatile = VolatileNodeState(
         powers=_get_primary_restriction_level(status, caller.now_ms),
         lagging=findings.get_replication_lag_if_over_limit(status) > 0,
         storage=status.core.storage.detail if status.core.storage is not None else "",
         put_out=status.node.get_membership_rejection(),
-        held=post_restore.format_warning_if_blocked(status.failover),
+        held=hold.text if hold else "",
     )
     return status.get_cached_node_view(volatile, lambda: _build_node_view(status, volatile))
 

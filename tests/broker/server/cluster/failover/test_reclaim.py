@@ -267,7 +267,7 @@ def test_failed_write_leaves_the_machine_stopped_and_able_to_try_again(open_mesh
 def test_replaced_ca_alerts_once_and_advises_erasing_it_only_beside_a_running_ca(open_mesh):
     mesh = open_mesh("birch", notify=WEBHOOK)
     replace_by_mistake(mesh)
-    mesh.run(11_000)
+    mesh.run(2_000)
     (problem,) = list_problems(mesh[OLD], ProblemCode.NODE_REMOVED)
     assert "ca destroy" in problem.text
 
@@ -282,3 +282,18 @@ def test_replaced_ca_alerts_once_and_advises_erasing_it_only_beside_a_running_ca
     assert (alert.event, alert.severity) == ("problem.raised", "error")
     assert "ca reclaim" in alert.hint
     assert "destroy" not in repr(alert)
+
+
+def test_forced_promotion_is_refused_once_the_member_has_turned_to_the_successor(open_mesh):
+    mesh = open_mesh("birch", failover={"tick": "1s", "grace": "30s"})
+    spare = mesh.rebuild(take_backup(mesh["atlas"].broker), mesh.take_image())
+    mesh.partition("atlas", OLD)
+    mesh.boot(OLD)
+    mesh.run(15_000, until=lambda: mesh[OLD].broker.subsystems.node.is_active_primary)
+    mesh.run(2_000)
+    mesh.cuts.clear()
+    mesh.run(SETTLE_MS + 10_000, until=lambda: all_follow(mesh, "atlas"))
+    spare.down = True
+    mesh.run(2_000)
+    with pytest.raises(errors.WithheldError):
+        mesh[OLD].ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)

@@ -10,12 +10,12 @@ from broker.wire.authority import CAInfoView, LockAuthority
 from broker.wire.enrollment import GetPublicMeshInfo, PublicMeshInfoReply
 from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.ids import Service
-from broker.wire.node import GetNode, NodeView
+from broker.wire.node import GetNode, GetStatus, NodeView, StatusView
 from broker.wire.problems import ProblemCode
 from tests.support.mesh.backup_helpers import take_backup
 from tests.support.mesh.guest_helpers import is_on_crl, revoke
 from tests.support.mesh.notification_helpers import WEBHOOK, list_notifications
-from tests.support.mesh.rebuilt_mesh import OLD, is_fenced, list_problems, make_device
+from tests.support.mesh.rebuilt_mesh import OLD, is_fenced, make_device
 
 POLL_MS = 35_000
 
@@ -31,7 +31,8 @@ def restore_beside_running_ca(mesh):
 
 def wait_until_held(mesh, spare):
     mesh.run(POLL_MS, until=lambda: spare.ask(Service.CONSOLE, GetNode(), NodeView).held)
-    (problem,) = list_problems(spare, ProblemCode.RESTORE_HELD)
+    (problem,) = spare.ask(Service.CONSOLE, GetStatus(), StatusView).problems
+    assert problem.code == ProblemCode.RESTORE_HELD
     assert problem.action.command == "certmesh standby promote --force"
     return problem
 

@@ -17,7 +17,6 @@ from broker.common.display.health import format_remedy, name_first_expiring_depl
 from broker.common.errors import NotFoundError
 from broker.common.units import UnixSeconds
 from broker.server.engine.peers.released_services import REVOKED_DELAY_S
-from broker.server.monitoring.health import removal
 from broker.server.monitoring.health.rules import ROUTINE_S
 from broker.server.monitoring.notifications.event_alerts import SIBLING_WAIT_MS
 from broker.server.monitoring.notifications.logic.delivery import INDIVIDUAL_MAX, WINDOW_MS
@@ -726,7 +725,7 @@ def test_revoked_host_lists_only_its_own_problems_and_advises_no_renewal(mesh, h
     removed, *others = (p for p in status.problems if not p.code.startswith("process."))
     assert removed.code == "node.removed"
     assert [p.code for p in others] == ["service.revoked", "certificate.renewal_failing"]
-    assert all(p.remedy.startswith(removal.HINT) for p in others)
+    assert all(p.remedy.startswith("rejoin the mesh") for p in others)
     assert {entry.host for entry in status.deployments} == {host}
     assert list_states(mesh[host], host) == {"wiki": "revoked"}
 
