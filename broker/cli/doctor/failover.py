@@ -39,7 +39,7 @@ def evaluate_membership(
         )
         for problem in view.problems:  # only the broker knows whether the mesh has another CA
             if problem.code == ProblemCode.NODE_REMOVED and node.role != "member":
-                rejoin_hint = problem.remedy
+                rejoin_hint = problem.action.text if problem.action else rejoin_hint
         state = describe_rejection(node.put_out_reason)
         yield Finding(MESH, "fail", f"this host is {state}: {node.put_out}", rejoin_hint)
     if node.held:

@@ -13,14 +13,16 @@ from tests.models.revocation.limits import limit_lists
 from tests.models.revocation.mesh_changes import MESH_CHANGES
 from tests.models.revocation.model import Run
 from tests.models.revocation.rehearsal import rehearse_restore
+from tests.models.revocation.return_to_replaced_ca import return_to_replaced_ca
 from tests.support.mesh.in_process_mesh import install_fake_clock
 from tests.support.revocation.cluster import Cluster, shortened_limits
 
 EVENTS_PER_SEED = (1, 1, 1, 2, 3)
 LIST_LIMITS = (1_000, 1, 1_000, 1_000, 2)
 """Two seeds in five run with lists so short that they fill up."""
-FIRST_EVENTS = (*[None] * 6, start_copy_of_ca, *MESH_CHANGES, rehearse_restore)
-"""Seven seeds in thirteen start with a copy of the CA, a change of the mesh or a rehearsal."""
+SECOND_CA_EVENTS = (start_copy_of_ca, rehearse_restore, return_to_replaced_ca)
+FIRST_EVENTS = (*[None] * 7, *MESH_CHANGES, *SECOND_CA_EVENTS)
+"""An odd number, so that each event meets both templates, with a standby and without."""
 MEMORY = Path("/dev/shm")  # noqa: S108 (the name created inside is random)
 
 

@@ -7,7 +7,7 @@ import pytest
 from tests.models.revocation.seeds import open_seed_runner
 
 FAST_SEEDS, SLOW_SEEDS = range(6), range(6, 80)
-MESH_CHANGE_SEEDS = (*range(6, 13), *range(19, 26))
+MESH_CHANGE_SEEDS = (*range(7, 15), *range(22, 30))
 
 
 @pytest.fixture(scope="module")

@@ -116,6 +116,9 @@ class AddressedMesh(InProcessMesh):
     ) -> R:
         if not self._find_working_address(node, target):
             raise PeerUnreachableError("no route")
+        server = self[target.host].broker.subsystems.node
+        if server.hold_reason() and not server.own_certificate.present:
+            raise PeerUnreachableError("a restored node opens no port until it has resumed")
         return super()._send_request_to_peer(node, target, request, kind)
 
     def _settings_for_host(self, host: str, number: int) -> dict[str, Any]:

@@ -10,11 +10,13 @@ from pathlib import Path
 from unittest import mock
 
 from broker.client.protocol import error_from_fault
+from broker.common.clock import wall_clock_s
 from broker.common.errors import MeshError, PeerUnreachableError
 from broker.common.runtime.paths import resolve_node_paths
 from broker.server.engine.core.state import CoreState
 from broker.server.engine.node.ledger_factory import open_local_ledger
 from broker.server.engine.node.logic.revocations import is_member_revoked
+from broker.server.holders.renewal_scheduling.due_renewals import get_own_planned_time
 from broker.server.periodic import PeriodicTasks
 from broker.server.subsystems import build_subsystems
 from broker.wire import backup
@@ -112,6 +114,8 @@ class RebuiltMesh(AddressedMesh):
         if isinstance(replies[0], ErrorReply):
             raise error_from_fault(replies[0])
         if not request.dry_run:
+            due_at = get_own_planned_time(node.broker.subsystems.renewal, wall_clock_s())
+            assert due_at == 0, "it would go on presenting its revoked certificate"
             self.wait_until_serving(node)
         return replies[0]
 

@@ -61,7 +61,7 @@ def test_real_ca_survives_each_way_of_restoring_its_backup(site):
 
     site.sh("spare", f"{RESTORE} --rehearse; certmesh up --timeout 3m; certmesh device show one")
     revoke_on_real_ca(site, "one")
-    site.sh("spare", "certmesh ca destroy --mesh home --yes")
+    site.sh("spare", "certmesh ca destroy --rehearsal --mesh home --yes")
 
     site.sh("spare", RESTORE)
     refusal = site.hosts["spare"].run("certmesh", "up", "--timeout", "3m")
@@ -87,4 +87,6 @@ def test_real_ca_survives_each_way_of_restoring_its_backup(site):
             wait_for_answer(site, phone, "403", name)
         assert site.fetch("later", name) == "200"
     site.sh("birch", "certmesh cert renew --timeout 3m")
-    eventually(lambda: set(list_codes(site, "atlas")) <= {"review.gap"}, within_s=HEAL_S)
+    eventually(
+        lambda: list_codes(site, "atlas") == ["review.recovered_revocations"], within_s=HEAL_S
+    )

@@ -12,6 +12,7 @@ from broker.server.cluster.failover.restored_identity import ACTOR
 from broker.server.cluster.failover.state import FailoverState
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import MEMBER_KIND, make_key
+from broker.server.ledger.ledger import Ledger
 from broker.server.ledger.reviews import ReviewRow
 from broker.wire.facts import MergeConflict, MergeConflictReviewed
 from broker.wire.facts_failover import RESTORED_SERVICE_RULE
@@ -55,6 +56,12 @@ def close_finished_reviews(failover: FailoverState, batch: Batch, now_ms: Millis
         report = node.deployments.find_report(member.member_id, service)
         if report is not None and report.serial:  # from now on, status watches the deployment
             batch.append(MergeConflictReviewed(row.review_id), ACTOR)
+
+
+def is_awaited(ledger: Ledger, service: str, host: str) -> bool:
+    """Return whether an open review has the commands that bring this service back."""
+    review = (RESTORED_SERVICE_RULE, f"{service}@{host}")
+    return any((row.rule, row.subject) == review for row in ledger.reviews(REVIEWS_SCANNED_MAX))
 
 
 def describe(row: ReviewRow) -> tuple[str, tuple[str, ...]]:

@@ -233,8 +233,10 @@ def get_own_cert_renewal_due_time(
     If `pulls` is true, the node first leaves the CA time to initiate the renewal. It defaults to
     true except on the primary.
     """
-    if local_retry.is_own_certificate_not_yet_valid(renewal, now) or (
-        renewal.outdated and renewal.outdated == renewal.node.own_certificate.serial
+    if (
+        local_retry.is_own_certificate_not_yet_valid(renewal, now)
+        or (renewal.outdated and renewal.outdated == renewal.node.own_certificate.serial)
+        or _is_certificate_of_former_identity(renewal)
     ):
         return UnixSeconds(0)
     pulls = renewal.node.role != "primary" if pulls is None else pulls
@@ -245,6 +247,15 @@ def get_own_cert_renewal_due_time(
         renewal.authority.trust.due_at,
     )
     return due if due is None or for_trust is None else min(due, for_trust)
+
+
+def _is_certificate_of_former_identity(renewal: RenewalState) -> bool:
+    """Return whether this node still has the certificate from before it took its role back."""
+    restore = renewal.failover.restored
+    if restore is None or not restore.mark.member_id:
+        return False
+    record = renewal.ledger.certificate(renewal.node.own_certificate.serial)
+    return record is not None and record[0].member_id == restore.mark.was
 
 
 def get_renew_at_lifetime_fraction(renewal: RenewalState) -> float:

@@ -19,6 +19,7 @@ from broker.common.errors import NotFoundError
 from broker.common.text import TEXT_LENGTH_MAX, truncate
 from broker.common.units import UnixSeconds
 from broker.server.authority.changes.ssh_rollover import get_member_ssh_status_report
+from broker.server.cluster.failover import restored_services
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
 from broker.server.engine.core.handler import handler
@@ -258,6 +259,8 @@ def _apply_objections(
     is_own = node.membership is not None and member_id == node.membership.member_id
     if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
         command = f"certmesh cert {'renew' if is_granted else 'remove'} {label}"
+        if not is_granted and restored_services.is_awaited(node.ledger, entry.name, host):
+            command = "certmesh review list"
         return replace(
             entry,
             state="revoked",

@@ -96,7 +96,7 @@ def describe_promotion_to_primary(previous: str, host: str, cause: str, evidence
     elif cause == "rollback":
         text = f"Rolled back to an earlier state, as by a snapshot: {evidence}."
     elif cause == "restored":
-        text = f"Restored from a backup: {evidence}."
+        text = f"Restored: {evidence}."
     else:
         text = f"Started a new term: {'; '.join(filter(None, (cause, evidence)))}."
     return sanitize_line(text, DETAIL_LENGTH_MAX)
