@@ -31,12 +31,14 @@ from broker.wire.roster import TrustBundleContents
 RESTORE_HINT = "restore a backup of the current CA on a new machine: certmesh backup restore FILE"
 
 
-def require_possible(failover: FailoverState, now_ms: Millis) -> TrustBundleContents:
+def require_possible(failover: FailoverState) -> TrustBundleContents:
     """Return the successor's newest trust bundle, unless what is known forbids a reclaim.
+
+    Only the poll judges whether the successor is running, as it may just have been switched off.
 
     Raises:
         ConflictError: No restore has replaced this machine.
-        WithheldError: The successor is running, or the hosts would refuse this machine.
+        WithheldError: The hosts would refuse this machine.
     """
     node = failover.node
     body = fencing.read_bundle(node)
@@ -51,8 +53,6 @@ def require_possible(failover: FailoverState, now_ms: Millis) -> TrustBundleCont
             hint="run certmesh backup create here, and restore that file on a new machine",
         )
     _require_not_barred(node, body)
-    if running := fencing.find_running_successor(failover, now_ms):
-        raise _build_running_error(node, running.host, running.describe())
     return body
 
 

@@ -38,7 +38,7 @@ def reclaim_ca(
         return DEFERRED
     if failover.reclaim is not None:
         raise BusyError("another command is taking the role back", retry_after_ms=5_000)
-    body = reclaim.require_possible(failover, caller.now_ms)
+    body = reclaim.require_possible(failover)
     vault = unlock.get_stored_ca_or_raise(roster.authority)
     opened = unlock_ca_keys_with_recovery_secret(vault.sealed, parse_recovery_secret(request.kit))
     assert node.membership is not None

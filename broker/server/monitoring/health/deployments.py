@@ -258,9 +258,7 @@ def _apply_objections(
         return entry
     is_own = node.membership is not None and member_id == node.membership.member_id
     if entry.serial in objections.revoked or (is_own and entry.serial and removal.is_revoked(node)):
-        command = f"certmesh cert {'renew' if is_granted else 'remove'} {label}"
-        if not is_granted and restored_services.is_awaited(node.ledger, entry.name, host):
-            command = "certmesh review list"
+        command = f"certmesh cert renew {label}" if is_granted else _suggest_ending(node, entry)
         return replace(
             entry,
             state="revoked",
@@ -290,6 +288,13 @@ def _apply_objections(
         summary="",
         command="",
     )
+
+
+def _suggest_ending(node: NodeState, entry: deployments.Deployment) -> str:
+    """Return the command for a service whose grant was revoked, which a restore does unasked."""
+    if restored_services.is_awaited(node.ledger, entry.name, entry.host):
+        return "certmesh review list"
+    return f"certmesh cert remove {shlex.quote(entry.name)}"
 
 
 def _iter_failing_services(node: NodeState, now: UnixSeconds) -> Iterator[deployments.Deployment]:

@@ -54,7 +54,7 @@ def test_replaced_ca_returns_with_its_records_and_the_revocations_that_hosts_hav
     spare = replace_by_mistake(mesh, lambda: make_device(mesh["atlas"], "tablet"))
     revoke(spare.broker, phone)
     mesh.run(2_000)
-    switch_off(mesh, "atlas")
+    spare.down = True  # it has answered a moment ago
 
     view = mesh.reclaim()
     assert (view.successor, view.silent) == (NEW_ADDRESS, ())
