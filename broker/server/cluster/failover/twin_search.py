@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from broker.common.clock import boottime_ms, wall_clock_s
+from broker.common.host.addresses import is_local_address
 from broker.common.runtime.log_events import EventName
 from broker.common.runtime.logs import log
 from broker.common.settings import advertised_addresses
@@ -20,6 +21,7 @@ from broker.server.cluster.failover.twin_state import Location, TwinRecord
 from broker.server.engine.node import addresses, endpoints
 from broker.server.engine.node.state import NodeState
 from broker.server.rules.failover_election.phases import Phase
+from broker.wire.hostname import is_ip_address
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import TrustBundleContents
 
@@ -147,7 +149,7 @@ def _record_move(failover: FailoverState, detected: tuple[str, ...], now_ms: Mil
         record = TwinRecord(node.membership.member_id)
     if not own:
         return  # the network is not up yet
-    lost = tuple(one for one in record.own if one not in own)
+    lost = tuple(one for one in record.own if one not in own and not _is_still_own(node, one))
     if lost:
         record = replace(record, moves=record.moves + 1, moved_at=wall_clock_s())
         # A copy of a running virtual machine has the original's memory too.
@@ -155,6 +157,13 @@ def _record_move(failover: FailoverState, detected: tuple[str, ...], now_ms: Mil
         twins.moved_ms = now_ms
     former = tuple(one for one in dict.fromkeys((*lost, *record.former)) if one not in own)
     save(failover, replace(record, own=own, former=former[:LOCATIONS_MAX]))
+
+
+def _is_still_own(node: NodeState, location: Location) -> bool:
+    """A primary that becomes a standby advertises fewer of its addresses, but has not moved."""
+    host, port = advertised_addresses.split_host_and_port(node.settings.listen.mesh)
+    is_listening = host in advertised_addresses.WILDCARD_ADDRESSES and port == location.port
+    return is_listening and is_ip_address(location.address) and is_local_address(location.address)
 
 
 def _list_own_locations(node: NodeState, detected: tuple[str, ...]) -> tuple[Location, ...]:

@@ -266,6 +266,15 @@ def test_primary_that_never_moved_calls_nobody(open_mesh):
         assert get_search(mesh[host]) is None
 
 
+def test_address_that_is_only_no_longer_advertised_is_not_called(open_mesh):
+    mesh = open_mesh()
+    mesh.configure("atlas", "node", addresses=(ORIGINAL_ADDRESS, "127.0.0.1"))
+    mesh.configure("atlas", "listen", mesh="0.0.0.0:7643")
+    mesh.run(1_000)
+    mesh.move("atlas", ORIGINAL_ADDRESS)
+    assert get_search(mesh["atlas"]) is None
+
+
 def test_primary_that_reaches_itself_at_former_address_raises_nothing(open_mesh):
     mesh = open_mesh("member")
     before = list_alerts(mesh)
