@@ -277,8 +277,8 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     answer = ctx.unless_done(lambda: api.call(PromoteNode(force=force, dry_run=dry_run)))
     if answer is None:
         this_node = api.call(GetNode())
-        payload = {"outcome": "confirmed", "term": this_node.term, "detail": "", "dry_run": dry_run}
-        payload["changed"] = False
+        payload = to_json_value(PromotionAnswer("confirmed", this_node.term))
+        payload |= {"dry_run": dry_run, "changed": False}
         _print_message_or_json(
             ctx, "standby-promote", f"{this_node.host} is primary, term {this_node.term}", payload
         )

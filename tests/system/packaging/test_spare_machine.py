@@ -87,6 +87,6 @@ def test_real_ca_survives_each_way_of_restoring_its_backup(site):
             wait_for_answer(site, phone, "403", name)
         assert site.fetch("later", name) == "200"
     site.sh("birch", "certmesh cert renew --timeout 3m")
-    eventually(
-        lambda: list_codes(site, "atlas") == ["review.recovered_revocations"], within_s=HEAL_S
-    )
+    (gap,) = site.ask("atlas", "review list")["reviews"]
+    site.sh("atlas", f"certmesh review close {gap['review_id']} --yes")
+    site.sh("atlas", "certmesh status --wait healthy --timeout 1m >&2")

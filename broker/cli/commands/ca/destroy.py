@@ -27,7 +27,7 @@ from broker.wire.node import Membership
     "--rehearsal",
     "only_rehearsal",
     is_flag=True,
-    help="End a rehearsal of a restore, and refuse any other node.",
+    help="End a rehearsal of a restore, and refuse any other host.",
 )
 @pass_session
 def destroy(ctx: CLIContext, *, mesh: str, only_rehearsal: bool) -> int:

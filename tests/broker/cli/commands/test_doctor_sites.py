@@ -21,7 +21,7 @@ def diagnose(paths, monkeypatch):
 
     def run(*answers):
         views = [status(scope="mesh", problems=problems) for problems in answers]
-        node = DoctorContext(Mock(format_command="certmesh {}".format))
+        node = DoctorContext(Mock(format_command="certmesh {}".format, home=paths.home))
         node.paths = paths
         settings = parse_settings({"check": {"sites": [f"tcp://{SITE}"]}}, "here")
         node._settings_and_load_error = settings, None

@@ -21,20 +21,20 @@ from tests.support.revocation.cluster import Cluster
 
 
 @pytest.fixture(params=["atlas", "birch"], ids=["of the primary", "of a standby"])
-def original(request, tmp_path):
+def original(request, home):
     with install_fake_clock() as clock:
-        cluster = Cluster.create(tmp_path / "m", clock, standby=True)
+        cluster = Cluster.create(home / "m", clock, standby=True)
         node = cluster[request.param]
         node.broker.creation = cluster["atlas"].broker.creation
-        rehearsal.restore(node, take_backup(node.broker), tmp_path / "spare")
+        rehearsal.restore(node, take_backup(node.broker), home / "spare")
         clock.advance(3_600_000)
         yield node
         cluster.close()
 
 
 @pytest.fixture
-def spare(original, tmp_path):
-    node = rehearsal.start(original, tmp_path / "spare")
+def spare(original, home):
+    node = rehearsal.start(original, home / "spare")
     with closing(node.broker.ledger):
         yield node
 
@@ -65,8 +65,8 @@ def test_rehearsal_refuses_to_act_as_the_ca(spare):
     assert not spare.broker.paths.ca_unlock_secret_file.exists()
 
 
-def test_rehearsal_without_its_mark_does_not_start_but_can_be_ended(original, tmp_path):
-    home = tmp_path / "spare"
+def test_rehearsal_without_its_mark_does_not_start_but_can_be_ended(original, home):
+    home = home / "spare"
     (home / FILE_NAME).unlink()
     with pytest.raises(LedgerDamagedError):
         rehearsal.start(original, home)
