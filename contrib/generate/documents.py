@@ -24,7 +24,7 @@ from broker.wire.ids import Service
 from broker.wire.messages import AnyEvent, AnyRequest
 from broker.wire.profiles import PROFILES
 from broker.wire.reasons import Reason
-from contrib.generate import figures, monitoring, problems, reference
+from contrib.generate import contacts, figures, monitoring, problems, reference
 from contrib.generate.completions import render_completion_table
 from contrib.generate.markdown_tables import (
     get_docstring_first_line,
@@ -47,6 +47,10 @@ GENERATED_PAGES = (
     DOCS / "reference" / "performance.md",
     DOCS / "contributing" / "benchmarks.md",
     DOCS / "contributing" / "phases.md",
+    DOCS / "guides" / "install.md",
+    DOCS / "guides" / "troubleshooting.md",
+    DOCS / "CONTRIBUTING.md",
+    DOCS / "SECURITY.md",
     ROOT / "README.md",
     ROOT / "tests" / "broker" / "wire" / "messages.md",
     ROOT / "tests" / "system" / "rights" / "permissions.md",
@@ -87,6 +91,7 @@ def get_doc_section_generators(page: str) -> dict[str, Callable[[], str]]:
         "alerts": monitoring.render_alerts_table,
         "log-events": monitoring.render_log_events_table,
         **figures.get_generators(),
+        **contacts.get_generators(),
     }
 
 

@@ -11,6 +11,7 @@ Name: certmesh
 Version: %{certmesh_version}
 Release: %{certmesh_revision}
 Summary: Private certificate authority for local networks
+%{?certmesh_url:URL: %{certmesh_url}}
 License: Apache-2.0 AND 0BSD AND BSD-2-Clause AND BSD-3-Clause AND BSD-Attribution-HPND-disclaimer AND CC-BY-3.0-US AND ISC AND LGPL-2.1-or-later AND LGPL-3.0-only AND MIT AND MIT-0 AND MPL-2.0 AND OLDAP-2.8 AND PSF-2.0 AND PostgreSQL AND Python-2.0 AND Zlib AND blessing AND bzip2-1.0.6 AND LicenseRef-Supervisor
 Requires: libc.so.6(GLIBC_2.%{glibc})(64bit), libgcc_s.so.1()(64bit), libstdc++.so.6()(64bit), libz.so.1()(64bit)
 Requires(post,preun): systemd, coreutils

@@ -10,11 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from contrib import project_urls
 from contrib.packages import timestamp
 from contrib.packages.targets import CHECKOUT, GLIBC_MINOR, HERE, PREFIX, Target
 from contrib.packages.tree import put
 
 DEBIAN = CHECKOUT / "contrib/debian"
+NO_EMAIL = "maintainers@certmesh.invalid"
+"""Debian requires an address. RFC 2606 reserves this domain for names that cannot exist."""
 MOVABLE_LAUNCHER = b"""\
 #!/bin/sh
 self=$(readlink -f "$0")
@@ -34,11 +37,7 @@ def pack_deb(tree: Path, target: Target, release: str, out: Path, *, compress: b
                 digest = hashlib.md5(content, usedforsecurity=False).hexdigest()
                 sums.append(f"{digest}  {path.relative_to(copy)}\n")
                 size_bytes += len(content)
-        template = (DEBIAN / "control").read_text(encoding="utf-8")
-        control = template.format(
-            release=release, architecture=target.name, size=size_bytes // 1024, glibc=GLIBC_MINOR
-        )
-        put(copy / "DEBIAN/control", control.encode())
+        put(copy / "DEBIAN/control", _render_control(target, release, size_bytes).encode())
         put(copy / "DEBIAN/md5sums", "".join(sums).encode())
         for script in ("postinst", "prerm", "postrm"):
             put(copy / "DEBIAN" / script, (DEBIAN / script).read_bytes(), 0o755)
@@ -49,6 +48,19 @@ def pack_deb(tree: Path, target: Target, release: str, out: Path, *, compress: b
         for_headers = ("env", f"{timestamp.VARIABLE}={time_s}")
         _run(*for_headers, "dpkg-deb", "--root-owner-group", *compression, "--build", copy, file)
     return file
+
+
+def _render_control(target: Target, release: str, size_bytes: int) -> str:
+    urls = project_urls.read()
+    template = (DEBIAN / "control").read_text(encoding="utf-8")
+    control = template.format(
+        release=release,
+        architecture=target.name,
+        email=urls.email or NO_EMAIL,
+        size=size_bytes // 1024,
+        glibc=GLIBC_MINOR,
+    )
+    return f"{control}Homepage: {urls.source}\n" if urls.source else control
 
 
 def pack_rpm(tree: Path, target: Target, release: str, out: Path, *, compress: bool) -> Path:
@@ -66,6 +78,8 @@ def pack_rpm(tree: Path, target: Target, release: str, out: Path, *, compress: b
             "prerm": DEBIAN / "prerm",
             "tree": tree,
         }
+        if source := project_urls.read().source:
+            macros["certmesh_url"] = source
         options = [f"--define={name} {value}" for name, value in macros.items()]
         options += ["-bb", "--quiet", f"--target={target.machine}-linux"]
         _run("rpmbuild", *options, HERE / "certmesh.spec")

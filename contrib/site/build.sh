@@ -27,6 +27,7 @@ cp -r docs/. LICENSE "$site/pages/"
 # The README and the changelog move next to the other pages, so their links lose the docs/ prefix.
 sed 's,](docs/,](,g' README.md > "$site/pages/index.md"
 sed 's,](docs/,](,g' CHANGELOG.md > "$site/pages/CHANGELOG.md"
+sed -i -E 's,]\(\.\./(CHANGELOG\.md|LICENSE),](\1,g' "$site/pages/CONTRIBUTING.md" "$site/pages/SECURITY.md"
 # `python -m` lets Sphinx import the extensions in contrib/site.
 "$site/venv/bin/python" -m sphinx --quiet --fail-on-warning --keep-going --nitpicky \
     -c contrib/site "$site/pages" "$site/html"
