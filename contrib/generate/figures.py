@@ -93,7 +93,10 @@ def _load() -> dict[str, tuple[str, report.BenchmarkResult]]:
 
 def _render_origin() -> str:
     origins = {f"release {run.release}, on {run.machine}" for run in report.read().values()}
-    return f"The figures are medians, measured with {' and '.join(sorted(origins))}."
+    return (
+        f"The figures were measured with {' and '.join(sorted(origins))}.\n"
+        "Each is the median of several runs, unless it is marked as from one run."
+    )
 
 
 def _render_roles() -> str:
@@ -102,7 +105,11 @@ def _render_roles() -> str:
         (label, *(_format_value(results[f"{role}_{name}"][1]) for name in ROLE_FIGURES))
         for role, label in ROLES.items()
     )
-    return render_markdown_table(("Idle node", "Memory", "Share of one core", "Daily writes"), rows)
+    table = render_markdown_table(
+        ("Idle node", "Memory", "Share of one core", "Daily writes"), rows
+    )
+    runs = min(results[f"{role}_{name}"][1].runs for role in ROLES for name in ROLE_FIGURES)
+    return f"{table}\n\nThese figures are from one run." if runs == 1 else table
 
 
 def _render_headlines() -> str:
@@ -121,6 +128,8 @@ def _iter_rows(labels: dict[str, str]) -> Iterator[tuple[str, str, str]]:
         benchmark, result = results[name]
         miss = f" (missed: {result.target})" if result.misses_target else ""
         method = f"[{benchmark}](../contributing/benchmarks.md#{benchmark})"
+        if result.runs == 1:
+            method += ", one run"
         yield label, _format_value(result) + miss, method
 
 
