@@ -134,7 +134,7 @@ def test_readme_serves_a_site_from_each_of_two_machines_and_then_adds_a_standby(
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     text = (  # the other sections show a larger mesh
         readme[readme.index("## Serve your first") : readme.index("## Watch the mesh")]
-        + readme[readme.index("## Add a standby") : readme.index("## Lock out a lost")]
+        + readme[readme.index("## Add a standby") : readme.index("## Recover from a loss")]
     )
     install_debian_packages(runner.hosts["cedar"], "nginx")
     transcript = ""
