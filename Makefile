@@ -253,6 +253,10 @@ bench: $(DEV) ## run the benchmarks and save the manual's figures in bench/resul
 docs: reference ## build the documentation as a searchable site: .site/html/index.html
 	@sh contrib/site/build.sh
 
+.PHONY: docs-check
+docs-check: docs ## build the site, and test its search in a browser (needs chromium)
+	$(BIN)/pytest -q tests/project/site_check.py
+
 .PHONY: man
 man: $(DEV) ## write the man pages to ./build/man (read them with: man -M build/man certmesh)
 	@$(BIN)/python -m contrib.generate.manual build/man

@@ -3,6 +3,8 @@
 build.sh copies the pages to .site/pages. Warnings, including broken links, fail the build.
 """
 
+from pathlib import Path
+
 from pygments.lexers.special import TextLexer
 from sphinx.highlighting import lexers
 
@@ -14,6 +16,7 @@ html_theme = "furo"
 html_show_sphinx = False
 html_show_copyright = False
 html_copy_source = False
+html_search_scorer = str(Path(__file__).with_name("scorer.js"))
 html_css_files = ["site.css"]
 html_static_path = ["static"]
 extensions = [
