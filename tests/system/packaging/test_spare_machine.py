@@ -87,6 +87,7 @@ def test_real_ca_survives_each_way_of_restoring_its_backup(site):
             wait_for_answer(site, phone, "403", name)
         assert site.fetch("later", name) == "200"
     site.sh("birch", "certmesh cert renew --timeout 3m")
-    (gap,) = site.ask("atlas", "review list")["reviews"]
-    site.sh("atlas", f"certmesh review close {gap['review_id']} --yes")
+    reviews = site.ask("atlas", "review list")["reviews"]
+    assert len(reviews) == 1, reviews
+    site.sh("atlas", f"certmesh review close {reviews[0]['review_id']} --yes")
     site.sh("atlas", "certmesh status --wait healthy --timeout 1m >&2")

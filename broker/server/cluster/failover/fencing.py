@@ -23,7 +23,6 @@ from broker.server.cluster.failover.takeover import apply_election_effects
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.logic.revocations import RememberedRevocations, is_member_revoked
 from broker.server.engine.node.state import Fence, MembershipRejection, NodeState
-from broker.server.engine.peers.presence import compute_heartbeat_interval_ms
 from broker.wire.backup import SubmitBundleFetchedAfterRestore
 from broker.wire.codec import decode_untagged_struct
 from broker.wire.events import BundleChanged
@@ -126,18 +125,12 @@ def _stop(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
 
 
 def is_abandoned(node: NodeState, now_ms: Millis) -> bool:
-    """Return whether the mesh has plain members, and none still contacts this node.
-
-    A member that has turned to the successor stops at once, so only its last heartbeat counts.
-    """
+    """Return whether the mesh has plain members, and none still contacts this node."""
     assert node.election is not None
     inputs = node.get_election_inputs()
     holders = set(inputs.get_key_holders_except(node.host))
-    contacts = node.election.contacts
-    since_ms = Millis(now_ms - compute_heartbeat_interval_ms(node) * 3 // 2)
-    members = contacts.list_recently_contacted_hosts(now_ms) - holders
-    is_followed = any(contacts.has_contact_since(host, since_ms) for host in members)
-    return inputs.others > len(holders) and not is_followed
+    contacts = node.election.contacts.list_recently_contacted_hosts(now_ms)
+    return inputs.others > len(holders) and contacts <= holders
 
 
 def record_successor_answer(
@@ -154,8 +147,10 @@ def record_successor_answer(
 
 
 def find_running_successor(failover: FailoverState, now_ms: Millis) -> LiveCA | None:
+    """Return a key holder that has just answered, preferring a standby to the restored machine."""
     answers = failover.successors.values()
-    return next((one for one, at_ms in answers if now_ms - at_ms < ANSWER_LASTS_MS), None)
+    running = [one for one, at_ms in answers if now_ms - at_ms < ANSWER_LASTS_MS]
+    return min(running, key=lambda one: one.host == failover.node.host, default=None)
 
 
 def lift(failover: FailoverState, batch: Batch) -> None:

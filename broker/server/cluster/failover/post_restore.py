@@ -267,7 +267,11 @@ def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms:
     key_holders = dict(failover.ledger.list_revoked_with_role()).keys() - known
     head = recovery_reviews.find_missing_head(failover, poll.evidence.key_holders)
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
-    if rolled_back or namesake or key_holders or len(adopted.descriptions) > adopted.members:
+    has_recovered = bool(namesake or key_holders) or len(adopted.descriptions) > adopted.members
+    if restore.is_reclaim:  # the operator was told what is given up, so no alert repeats it
+        succession = former_primaries.list_successions(failover.ledger)[-1]
+        gaps.open_once(failover.ledger, batch, succession, gap, head)
+    elif rolled_back or has_recovered:
         rule = ROLLBACK_RULE if rolled_back else RECOVERED_RULE
         recovery_reviews.open_for_revocations(
             node, batch, rule, namesake + adopted.descriptions, gap, head=head

@@ -126,14 +126,13 @@ def _overrule_fence(
     failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
 ) -> PromotionAnswer:
     node, reason = failover.node, failover.node.explain_fence()
-    is_abandoned = fencing.is_abandoned(node, caller.now_ms)
-    if node.is_replaced and not node.ledger.is_shared and (is_abandoned or not request.force):
+    if node.is_replaced and not node.ledger.is_shared:
+        # Ignoring the successor would lose its revocations, and it would win again on its return.
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint="if that machine was restored by mistake, switch it off, and run here: "
-            "certmesh ca reclaim",
+            hint="to undo a mistaken restore: certmesh ca reclaim; otherwise see: certmesh status",
         )
-    if is_abandoned:
+    if fencing.is_abandoned(node, caller.now_ms):
         raise WithheldError(
             f"{node.host} cannot take over: {reason}, and no member contacts it; members never "
             "follow a host that they know to be revoked",

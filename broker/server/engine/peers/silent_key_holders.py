@@ -11,16 +11,22 @@ from broker.common.units import Millis
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.node.state import LOST_AFTER_HEARTBEATS, NodeState
 from broker.wire.enrollment import PrimaryContact
+from broker.wire.events import RosterSyncRequested
 
 LOCAL_KEY = "silent-key-holders"
 RESAVE_DIFFERENCE_S = 60
 """The stored times are converted between two clocks, so a smaller difference is not a change."""
 
 
-def count_heartbeat(node: NodeState, hosts: list[str]) -> None:
-    """Count a heartbeat that is about to be sent to these key holders."""
+def count_heartbeat(node: NodeState, batch: Batch, hosts: list[str]) -> None:
+    """Count a heartbeat that is about to be sent to these key holders.
+
+    A replaced CA refuses heartbeats but passes on its successor's bundle, so ask for that once.
+    """
     view = node.mesh_view
     view.unanswered = {host: view.unanswered.get(host, 0) + 1 for host in hosts}
+    if LOST_AFTER_HEARTBEATS in view.unanswered.values():
+        batch.publish(RosterSyncRequested())
 
 
 def record_answer(node: NodeState, host: str, now_ms: Millis) -> None:

@@ -354,7 +354,7 @@ def _update_member_endpoint(
 
 @handler(by=Service.HEARTBEAT)
 def prepare_heartbeat(
-    roster: RosterState, _batch: Batch, caller: Caller, _request: GetHeartbeatPlan
+    roster: RosterState, batch: Batch, caller: Caller, _request: GetHeartbeatPlan
 ) -> HeartbeatPlan:
     """Return this node's next heartbeat and its targets, which are the other key holders."""
     node = roster.node
@@ -376,7 +376,7 @@ def prepare_heartbeat(
         )
         endpoint = endpoints.build_local_endpoint(node, endpoints.get_mesh_domain(membership))
     hosts = [holder.host for holder in targets]
-    silent_key_holders.count_heartbeat(node, hosts)
+    silent_key_holders.count_heartbeat(node, batch, hosts)
     missed = _find_unresponsive_key_holders(node, hosts, caller.now_ms)
     outdated = deployments.list_hosts_with_outdated_copy(node, hosts)
     return HeartbeatPlan(

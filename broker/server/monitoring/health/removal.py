@@ -13,7 +13,8 @@ from broker.common.display.rejoin_hint import (
     describe_rejection,
     format_rejoin_hint,
 )
-from broker.server.cluster.failover import fencing
+from broker.common.errors import WithheldError
+from broker.server.cluster.failover import fencing, reclaim
 from broker.server.engine.core.caller import Moment
 from broker.server.engine.node.state import NodeState
 from broker.server.monitoring.health.finding import Finding, attach
@@ -87,16 +88,31 @@ def find_problem(health: HealthState, at: Moment) -> Problem | None:
 def _describe_replaced_ca(health: HealthState, at: Moment, text: str, rejoin: str) -> Problem:
     """Advise erasing the key only while another CA answers. An alert is read too late for that."""
     node = health.node
-    if fencing.find_running_successor(health.failover, at.now_ms):
-        action = Action(
-            advice=f"{RECLAIM.text}; otherwise, erase the CA key that this host still has: "
-            f"certmesh ca destroy; or to rejoin: {rejoin}"
-        )
-    else:
+    retire = (
+        f"erase the CA key that this host still has: certmesh ca destroy; or to rejoin: {rejoin}"
+    )
+    running = fencing.find_running_successor(health.failover, at.now_ms)
+    refusal = _find_reclaim_refusal(health)
+    if running is None:
         text += ". The other machine does not answer, so this may be the only CA"
         action = replace(RECLAIM, advice="start it, or if it was restored by mistake and is gone")
+        if refusal is not None:
+            action = Action(advice=f"start it, or {refusal.hint}")
+    elif running.host != node.host:
+        text += f". {running.host} has the CA's key and records, and can take over"
+        action = Action(advice=f"once {running.host} or that machine is the primary, {retire}")
+    else:
+        action = Action(advice=retire if refusal else f"{RECLAIM.text}; otherwise, {retire}")
     alert = build_problem(
         Code.RESTORE_REPLACED, f"the CA has stopped, because {node.explain_fence()}", RECLAIM
     )
     problem = attach(build_problem(Code.NODE_REMOVED, text, action), ())
     return replace(problem, effects=(attach(alert, ()),))
+
+
+def _find_reclaim_refusal(health: HealthState) -> WithheldError | None:
+    try:
+        reclaim.require_possible(health.failover)
+    except WithheldError as error:
+        return error
+    return None

@@ -8,6 +8,7 @@ from broker.common import errors
 from broker.server.cluster.failover import reclaim
 from broker.server.rules.pki.recovery_kit import format_recovery_secret
 from broker.wire.authority import CAInfoView, LockAuthority
+from broker.wire.events import RosterSyncRequested
 from broker.wire.failover import PromoteNode, PromotionAnswer
 from broker.wire.guests import AuthorizeServiceCertificate, GuestView
 from broker.wire.ids import Service
@@ -62,6 +63,7 @@ def test_replaced_ca_returns_with_its_records_and_the_revocations_that_hosts_hav
     assert is_on_crl(mesh[OLD].broker, phone)
     mesh.run(SETTLE_MS, until=lambda: all_follow(mesh, OLD))
     assert not list_problems(mesh[OLD], ProblemCode.NODE_REMOVED)
+    assert list_problems(mesh[OLD], ProblemCode.REVIEW_GAP)
 
     mesh.boot(OLD)
     mesh.run(15_000)
@@ -119,6 +121,7 @@ def test_standby_of_the_successor_keeps_the_role(open_mesh):
     mesh = open_mesh("birch", "cedar", standby="birch")
     replace_by_mistake(mesh)
     switch_off(mesh, "atlas")
+    assert "reclaim" not in list_problems(mesh[OLD], ProblemCode.NODE_REMOVED)[0].text
     with pytest.raises(errors.WithheldError):
         mesh.reclaim()
 
@@ -158,7 +161,7 @@ def test_reclaim_needs_the_kit_which_also_unlocks_the_key(open_mesh):
     mesh[OLD].ask(Service.CONSOLE, LockAuthority("ann"), CAInfoView)
     with pytest.raises(errors.WithheldError) as refusal:
         mesh[OLD].ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)
-    assert refusal.value.hint.endswith("certmesh ca reclaim")
+    assert "certmesh ca reclaim" in refusal.value.hint
     with pytest.raises(errors.BadPassphraseError):
         mesh.reclaim(kit=format_recovery_secret(bytes(32)))
     mesh.reclaim(dry_run=True)
@@ -197,7 +200,7 @@ def test_reclaim_is_refused_after_a_theft_a_rollover_or_a_new_kit(open_mesh, cha
     mesh.boot(OLD)
     with pytest.raises(errors.WithheldError):
         mesh.reclaim(force=True)
-    assert is_fenced(mesh)
+    assert "reclaim" not in list_problems(mesh[OLD], ProblemCode.NODE_REMOVED)[0].text
 
 
 @pytest.mark.parametrize("change", [report_theft, start_rollover])
@@ -284,16 +287,28 @@ def test_replaced_ca_alerts_once_and_advises_erasing_it_only_beside_a_running_ca
     assert "destroy" not in repr(alert)
 
 
-def test_forced_promotion_is_refused_once_the_member_has_turned_to_the_successor(open_mesh):
-    mesh = open_mesh("birch", failover={"tick": "1s", "grace": "30s"})
+@pytest.mark.parametrize("hosts", [(), ("birch",)])
+def test_forced_promotion_does_not_drop_the_revocations_of_the_successor(open_mesh, hosts):
+    """The member has not heard of the restore, and still calls the replaced CA."""
+    mesh = open_mesh(*hosts)
+    phone = make_device(mesh["atlas"]).issued.serial
+    mesh.partition("atlas", "birch")
     spare = mesh.rebuild(take_backup(mesh["atlas"].broker), mesh.take_image())
-    mesh.partition("atlas", OLD)
+    revoke(spare.broker, phone)
     mesh.boot(OLD)
-    mesh.run(15_000, until=lambda: mesh[OLD].broker.subsystems.node.is_active_primary)
-    mesh.run(2_000)
-    mesh.cuts.clear()
-    mesh.run(SETTLE_MS + 10_000, until=lambda: all_follow(mesh, "atlas"))
+    mesh.run(SETTLE_MS, until=lambda: is_fenced(mesh))
     spare.down = True
-    mesh.run(2_000)
     with pytest.raises(errors.WithheldError):
         mesh[OLD].ask(Service.CONSOLE, PromoteNode("ann", force=True), PromotionAnswer)
+    mesh.reclaim()
+    assert is_on_crl(mesh[OLD].broker, phone)
+
+
+def test_member_asks_for_the_bundle_as_soon_as_it_has_lost_the_primary(open_mesh):
+    mesh = open_mesh("birch")
+    birch = mesh["birch"]
+    mesh["atlas"].down = True
+    birch.broker.events.clear()
+    for _ in range(5):
+        mesh.send_heartbeats(birch)
+    assert birch.broker.events.count(RosterSyncRequested()) == 1
