@@ -101,6 +101,8 @@ class NodeView(Reply, frozen=True, tag="node-view"):
     """The fraction of its lifetime after which a certificate is due."""
     rehearsal: bool = False
     """Whether the node is a rehearsal of a restore, which only shows the backup's records."""
+    held_copy: bool = False
+    """Whether this machine signs nothing, because another runs as the same key holder."""
 
 
 @endpoint("GET /v1/node", "Get this host's role, term and journal position.", scope="read")

@@ -180,7 +180,7 @@ class KeyHolderRoleReport(Body, frozen=True):
     whether members can reach it, and `features` what it provides; older releases omit both, and
     `rules`. `has_root_key` is whether a passphrase opens the root key there, or null if unknown.
     `hears_others` means that it is in contact with more than one host, and `stopping` that it is
-    shutting down.
+    shutting down. If it is in contact with a copy of itself, `twins` has the addresses of both.
     """
 
     host: Host
@@ -202,3 +202,4 @@ class KeyHolderRoleReport(Body, frozen=True):
     has_root_key: bool | None = None
     hears_others: bool = False
     stopping: bool = False
+    twins: Annotated[tuple[Text, ...], Meta(max_length=CLONES_MAX)] = ()

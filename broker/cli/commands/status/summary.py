@@ -40,6 +40,12 @@ def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthPro
         screen.line()
         _print_problems(ctx, view, problems)
         return
+    if view.node.held_copy and not ctx.verbose:
+        screen.line(f"mesh {mesh.name}: this machine is held, and does not act as {view.node.host}")
+        screen.line()
+        for problem in problems:
+            _print_problem(ctx, problem)
+        return
     if ctx.verbose:
         status_details.print_details(ctx, view)
     else:

@@ -31,14 +31,22 @@ def record_instance_id(
 def find_observed(failover: FailoverState, now_ms: Millis) -> dict[str, tuple[str, ...]]:
     """Return the cloned key holders that this node has observed itself, with their addresses."""
     clones = failover.gossip.clones.find_cloned_hosts(now_ms)
-    if addresses := _list_twin_addresses(failover, now_ms):
-        own = (location.address for location in failover.twins.record.own[:1])
-        clones[failover.node.host] = (*own, *addresses)
+    if addresses := list_own_machines(failover, now_ms):
+        clones[failover.node.host] = addresses
     return clones
+
+
+def list_own_machines(failover: FailoverState, now_ms: Millis) -> tuple[str, ...]:
+    """Return the addresses of this machine and its twins, or nothing if it has no twin."""
+    others = _list_twin_addresses(failover, now_ms)
+    own = (location.address for location in failover.twins.record.own[:1])
+    return (*own, *others) if others else ()
 
 
 def find_cloned_key_holders(failover: FailoverState, now_ms: Millis) -> dict[str, tuple[str, ...]]:
     """Return the cloned key holders, each with its known addresses."""
+    if failover.node.role == "member":
+        return {}  # it gets no role reports, so what it knew as a standby is out of date
     clones = find_observed(failover, now_ms)
     if failover.node.election is None:
         return clones
@@ -46,6 +54,8 @@ def find_cloned_key_holders(failover: FailoverState, now_ms: Millis) -> dict[str
     for sender, claim in failover.role_reports.items():
         if claim.doubled and failover.node.election.contacts.has_contact_since(sender, since_ms):
             clones.update((host, ()) for host in claim.doubled if host not in clones)
+            if claim.twins:
+                clones[sender] = claim.twins
     return clones
 
 
@@ -60,8 +70,9 @@ def iter_cloned_key_holder_warnings(failover: FailoverState, now_ms: Millis) -> 
             ProblemCode.STANDBY_CLONED,
             f"two machines run as {host}{where}, one from a copy of the other's disk",
             Action(
-                advice="stop the copy with certmesh down. If the copy is not yours, the CA key is "
-                f"compromised: certmesh host revoke {host}, then certmesh ca rollover start"
+                advice=f"{_advise_finding_copy(failover, host)}. If the copy is not yours, the CA "
+                f"key is compromised; run on the primary: certmesh host revoke {host}, then "
+                "certmesh ca rollover start"
             ),
             host,
         )
@@ -72,6 +83,12 @@ def is_known_to_operator(failover: FailoverState, host: str, now_ms: Millis) -> 
     running = failover.twins.list_running(now_ms) if host == failover.node.host else []
     choices = failover.twins.record.choices
     return bool(running) and all(one.report.standing.choices < choices for one in running)
+
+
+def _advise_finding_copy(failover: FailoverState, host: str) -> str:
+    if host == failover.node.host:  # the two are not in contact, so neither is held
+        return "find out which of the two machines is the copy, and switch that one off"
+    return f"run certmesh status on {host}, which says which machine to switch off and when"
 
 
 def _list_twin_addresses(failover: FailoverState, now_ms: Millis) -> list[str]:
@@ -85,7 +102,7 @@ def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
     """Advise switching the held machine off, but only once the other has its revocations."""
     host = failover.node.host
     others = " and ".join(_list_twin_addresses(failover, now_ms))
-    running = failover.twins.list_running(now_ms)
+    answering = [one for one in failover.twins.list_running(now_ms) if not one.is_silent]
     text = f"two machines run as {host}, one from a copy of the other's disk: this one and {others}"
     promote = "certmesh standby promote --force"
     if twins.get_hold(failover) is None:
@@ -97,9 +114,9 @@ def _describe_twins(failover: FailoverState, now_ms: Millis) -> Problem:
         )
         return build_problem(ProblemCode.STANDBY_CLONED, text, Action(advice=advice), host)
     text += ". This one is held, and signs nothing"
-    if not running:
+    if not answering:
         advice = f"{others} does not answer; start it, or if it is permanently gone"
-    elif any(twins.has_adopted_own_bundle(failover, one.report) for one in running):
+    elif any(twins.has_adopted_own_bundle(failover, one.report) for one in answering):
         advice = (
             f"switch this machine off, as {others} has its revocations; or to use this one "
             "instead, and lose the other's later records except its revocations"

@@ -255,6 +255,7 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
         has_root_key=root_key.opens_with_passphrase(failover.authority),
         hears_others=election.contacts.hears_several_hosts(now_ms),
         stopping=node.shutdown == "stop",
+        twins=clone_detection.list_own_machines(failover, now_ms)[:CLONES_MAX],
     )
 
 

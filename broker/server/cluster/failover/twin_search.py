@@ -1,8 +1,8 @@
 """Choose where a key holder looks for its twins; see `cluster.failover.twins`.
 
 It calls the addresses at which its identity has run before, and any at which another host places
-it. A node that has never moved therefore calls nobody. A starting primary waits for the first
-answers, so that a copy signs nothing beside a running original.
+it. At its start, it also calls those at which it has met a twin. Any other node calls nobody. A
+starting primary waits for the first answers, so that it signs nothing beside a running twin.
 """
 
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ from broker.common.settings import advertised_addresses
 from broker.common.units import Millis
 from broker.server.cluster.failover import twin_state
 from broker.server.cluster.failover.state import FailoverState
-from broker.server.cluster.failover.twin_state import Location, TwinRecord
+from broker.server.cluster.failover.twin_state import Location, Meeting, TwinRecord
 from broker.server.engine.node import addresses, endpoints
 from broker.server.engine.node.state import NodeState
 from broker.server.rules.failover_election.phases import Phase
@@ -29,6 +29,8 @@ LOCATIONS_MAX = 8
 PERIOD_MS = 30_000
 EAGER_MS = 120_000
 """For this long after a move, every round calls, because the original may still be booting."""
+MEETING_KEPT_S = 30 * 86_400
+MEETING_REFRESH_S = 3_600
 WAIT_GRACE_DIVISOR = 3
 """The wait for the first answers must end well before a standby takes over."""
 
@@ -48,8 +50,10 @@ def load(failover: FailoverState) -> None:
         ran_at = (Location(address, row.endpoint.mesh_port) for address in row.endpoint.addresses)
         twins.record = TwinRecord(row.member_id, tuple(ran_at))
     _record_move(failover, addresses.choose_current(node), boottime_ms())
-    if twins.record.former:
-        twins.due = twins.record.former
+    # However old a meeting is: an operator may have chosen the twin while this machine was off.
+    met = (one.location for one in twins.record.met)
+    twins.due = tuple(dict.fromkeys((*twins.record.former, *met)))
+    if twins.due:
         _start_waiting(failover, boottime_ms())
 
 
@@ -65,6 +69,7 @@ def list_due(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...
     if node.membership is None or not is_enabled(failover):
         return ()
     _record_move(failover, node.known_addresses, now_ms)
+    _forget_old_meetings(failover)
     record = twins.record
     due = [contact.location for contact in twins.list_running(now_ms)]
     if record.hold is not None:
@@ -85,6 +90,15 @@ def record_call(failover: FailoverState, location: Location, now_ms: Millis) -> 
     twins.due = tuple(one for one in twins.due if one != location)
     if not twins.due or now_ms >= twins.wait_until_ms:
         twins.wait_until_ms = 0
+
+
+def record_meeting(failover: FailoverState, location: Location) -> None:
+    """Remember where a twin runs, in order to ask there after the next start."""
+    record, now = failover.twins.record, wall_clock_s()
+    if any(one.location == location and now - one.at < MEETING_REFRESH_S for one in record.met):
+        return
+    others = (one for one in record.met if one.location != location)
+    save(failover, replace(record, met=(Meeting(location, now), *others)[:LOCATIONS_MAX]))
 
 
 def record_leads(failover: FailoverState, leads: Iterable[str], now_ms: Millis) -> None:
@@ -125,6 +139,12 @@ def save(failover: FailoverState, record: TwinRecord) -> None:
         twin_state.write_record(failover.paths, record)
     except OSError as error:
         log(EventName.STORAGE_FAILED, detail=f"cannot write {failover.paths.locations}: {error}")
+
+
+def _forget_old_meetings(failover: FailoverState) -> None:
+    twins, since = failover.twins, wall_clock_s() - MEETING_KEPT_S
+    kept = tuple(one for one in twins.record.met if one.at > since or one.location in twins.due)
+    save(failover, replace(twins.record, met=kept))
 
 
 def _is_restoring(failover: FailoverState) -> bool:

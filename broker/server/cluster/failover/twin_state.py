@@ -33,10 +33,17 @@ class Hold(msgspec.Struct, frozen=True):
     is_primary: bool
 
 
+class Meeting(NamedTuple):
+    """Where a twin has run, and about when it last reported from there."""
+
+    location: Location
+    at: int
+
+
 class TwinRecord(msgspec.Struct, frozen=True):
     """Where the identity `member_id` runs and has run, newest first, and whether it is held here.
 
-    `choices` and `moves` are those of `TwinStanding`.
+    `choices` and `moves` are those of `TwinStanding`. `met` has the latest meeting first.
     """
 
     member_id: str = ""
@@ -46,15 +53,20 @@ class TwinRecord(msgspec.Struct, frozen=True):
     moved_at: int = 0
     choices: int = 0
     hold: Hold | None = None
+    met: tuple[Meeting, ...] = ()
 
 
 class Contact(NamedTuple):
-    """A twin's latest report, and the digest of the last bundle that was adopted from it."""
+    """A twin's latest report, and the digest of the last bundle that was adopted from it.
+
+    `is_silent` means that a call to it has failed since that report.
+    """
 
     location: Location
     report: TwinReport
     at_ms: Millis
     adopted: str = ""
+    is_silent: bool = False
 
 
 def make_instance_id() -> str:

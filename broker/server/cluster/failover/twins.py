@@ -114,6 +114,9 @@ def record_twin_answer(
     if request.instance != failover.twins.instance:
         return Ack()  # the answer may be this node's own, from before a restart
     location = Location(request.address, request.mesh_port)
+    for instance, contact in failover.twins.contacts.items():
+        if contact.location == location:  # until its next report, which may be this answer
+            failover.twins.contacts[instance] = contact._replace(is_silent=True)
     if request.report is not None and twin_search.is_enabled(failover):
         _record_report(failover, batch, caller, location, request.report)
     twin_search.record_call(failover, location, caller.now_ms)
@@ -209,6 +212,7 @@ def _record_report(
         return
     if not twins.list_running(caller.now_ms):
         log(EventName.MEMBER_DOUBLED, host=node.host, addresses=(location.address,))
+    twin_search.record_meeting(failover, location)
     known = twins.contacts.get(instance)
     contact = Contact(location, replace(report, bundle=b""), caller.now_ms)
     if known is None:

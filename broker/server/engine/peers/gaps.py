@@ -20,6 +20,7 @@ from broker.wire.facts_failover import (
     GAP_RULE,
     RECOVERY_CAUSES,
     ROLLBACK_CAUSE,
+    TWIN_CAUSE,
 )
 
 LOCAL_UNCHECKED_RESTORE = "unchecked-restore"
@@ -78,6 +79,8 @@ def find_awaited_host(ledger: Ledger, gap: Gap) -> str | None:
     """Return the former primary, if it is a standby and so can still return the missing rows."""
     if gap.cause in RECOVERY_CAUSES:
         return None
+    if gap.cause == TWIN_CAUSE:
+        return None  # the rows are on the discarded machine, which only shares the member ID
     standbys = (row for row in ledger.list_ca_key_holders() if row.role == "standby")
     return next((row.host for row in standbys if row.member_id == gap.former_id), None)
 

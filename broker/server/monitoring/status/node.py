@@ -9,7 +9,7 @@ from broker.common.text import TEXT_LENGTH_MAX
 from broker.common.units import Millis, UnixSeconds
 from broker.server.authority.keys import root_key
 from broker.server.cluster.backup import copy_status
-from broker.server.cluster.failover import post_restore
+from broker.server.cluster.failover import post_restore, twins
 from broker.server.cluster.replication.standbys import describe_standbys
 from broker.server.engine.core.batch import Batch
 from broker.server.engine.core.caller import Caller
@@ -51,6 +51,7 @@ class VolatileNodeState(NamedTuple):
     storage: str
     put_out: MembershipRejection
     held: str
+    held_copy: bool
 
 
 @handler(by=ALL_SERVICES, reads=True)
@@ -69,6 +70,7 @@ def _get_current_node_view(status: StatusState, caller: Caller) -> wire.NodeView
         storage=status.core.storage.detail if status.core.storage is not None else "",
         put_out=status.node.get_membership_rejection(),
         held=hold.text if hold else "",
+        held_copy=twins.get_hold(status.failover) is not None,
     )
     return status.get_cached_node_view(volatile, lambda: _build_node_view(status, volatile))
 
@@ -109,6 +111,7 @@ def _build_node_view(status: StatusState, volatile: VolatileNodeState) -> wire.N
         held=volatile.held,
         renew_at=get_renew_at_lifetime_fraction(status.renewal),
         rehearsal=status.paths.is_rehearsal,
+        held_copy=volatile.held_copy,
     )
 
 

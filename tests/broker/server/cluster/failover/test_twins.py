@@ -1,19 +1,24 @@
 """A copy of a key holder's disk is noticed, only one machine goes on, and no revocation is lost."""
 
 import pytest
+from click.testing import CliRunner
 from msgspec.structs import replace
 
+from broker.cli.root_command import root
 from broker.common import errors
+from broker.server.cluster.failover import twin_search
 from broker.server.cluster.failover.twin_state import CONTACT_TIMEOUT_MS
+from broker.server.engine.peers import gaps
 from broker.server.rules.failover_election import twin_precedence
-from broker.wire.base import Ack
+from broker.wire.base import Ack, Reply
 from broker.wire.enforcement import GetRevocationReport, RevocationReport
-from broker.wire.failover import PromoteNode, PromotionAnswer
+from broker.wire.failover import PromoteNode, PromotionAnswer, RemoveStandby
 from broker.wire.failover_probes import FailoverPlan, GetFailoverPlan
 from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate
 from broker.wire.ids import Service
 from broker.wire.node import GetStatus, StatusView
 from broker.wire.twins import ReportTwinAnswer, TwinAnswer, TwinProbe, TwinReport, TwinStanding
+from tests.support.cli.real_console import running_console
 from tests.support.mesh.copied_mesh import (
     COPY,
     COPY_ADDRESS,
@@ -78,6 +83,14 @@ def get_search(node):
 
 def promote(node, *, force=True):
     return node.ask(Service.CONSOLE, PromoteNode("ann", force=force), PromotionAnswer)
+
+
+def age_meetings(node, seconds):
+    failover = node.broker.subsystems.failover
+    record = failover.twins.record
+    if seconds:
+        met = tuple(one._replace(at=one.at - seconds) for one in record.met)
+        twin_search.save(failover, replace(record, met=met))
 
 
 def list_alerts(mesh):
@@ -255,6 +268,97 @@ def test_copy_of_standby_is_held_and_does_not_take_over(open_mesh):
     mesh.run(30_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
     mesh.run(10_000)
     assert copy.role == "standby"
+
+
+def test_primary_says_where_copies_of_standby_run_and_where_to_act(open_mesh):
+    mesh = open_mesh("standby")
+    start_copy_beside(mesh, "birch")
+    mesh.run(10_000)
+    problem = find_clone_problem(mesh["atlas"])
+    assert COPY_ADDRESS in problem.text
+    assert mesh.get_address("birch") in problem.text
+    assert "certmesh status on birch" in repr(problem)
+    assert "certmesh down" not in repr(problem)
+
+
+def test_removed_standby_no_longer_reports_copy(open_mesh):
+    mesh = open_mesh("standby")
+    copy = start_copy_beside(mesh)
+    mesh.run(10_000, until=lambda: find_clone_problem(mesh["birch"]))
+    copy.down = True
+    mesh["atlas"].ask(Service.CONSOLE, RemoveStandby("birch", "ann"), Reply)
+    mesh.run(10_000, until=lambda: mesh["birch"].role == "member")
+    assert find_clone_problem(mesh["birch"]) is None
+
+
+def test_gap_of_discarded_copy_does_not_wait_for_its_twin(open_mesh):
+    mesh = open_mesh("standby")
+    atlas = mesh["atlas"]
+    copy = start_copy_beside(mesh)
+    mesh["birch"].down = True
+    make_device(atlas, "lost")
+    mesh.run(20_000)
+    promote(copy)
+    mesh.run(5_000, until=lambda: is_held(atlas))
+    atlas.down = True
+    mesh["birch"].down = False
+    mesh.run(60_000, until=copy.broker.ledger.list_open_gaps)
+    mesh.run(60_000, until=lambda: mesh.lag("birch") == 0)
+    copy.down = True
+    mesh.run(60_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
+    ledger = mesh["birch"].broker.ledger
+    (gap,) = (one for one in ledger.list_open_gaps() if one.new_host == "atlas")
+    assert gaps.find_awaited_host(ledger, gap) is None
+
+
+@pytest.mark.parametrize("off_s", [0, 40 * 86_400])
+def test_original_asks_where_it_met_its_twin_before_serving(open_mesh, off_s):
+    mesh = open_mesh()
+    atlas = mesh["atlas"]
+    copy = start_copy_beside(mesh)
+    atlas.down = True
+    promote(copy)
+    mesh.run(CONTACT_TIMEOUT_MS + 2_000)
+    age_meetings(atlas, off_s)
+    mesh.boot("atlas")
+    mesh.run(40_000, until=lambda: is_held(atlas))
+    assert atlas.broker.subsystems.failover.gossip.number == 0
+
+
+def test_address_of_discarded_twin_is_called_only_at_start_and_then_forgotten(open_mesh):
+    mesh = open_mesh()
+    atlas = mesh["atlas"]
+    start_copy_beside(mesh).down = True
+    mesh.boot("atlas")
+    assert get_search(atlas).endpoints[0].addresses == (COPY_ADDRESS,)
+    mesh.run(10_000, until=lambda: mesh.is_active_primary(atlas))
+    assert get_search(atlas) is None
+    age_meetings(atlas, 40 * 86_400)
+    mesh.run(2_000)
+    mesh.boot("atlas")
+    assert get_search(atlas) is None
+
+
+def test_advice_to_switch_off_ends_at_first_failed_call(open_mesh):
+    mesh = open_mesh()
+    copy = start_copy_beside(mesh)
+    advice = "switch this machine off"
+    assert advice in repr(find_clone_problem(copy))
+    mesh["atlas"].down = True
+    mesh.run(3_000)
+    assert advice not in repr(find_clone_problem(copy))
+    mesh["atlas"].down = False
+    mesh.run(5_000, until=lambda: advice in repr(find_clone_problem(copy)))
+
+
+def test_status_of_held_machine_shows_only_role_and_problems(open_mesh):
+    mesh = open_mesh("member")
+    copy = start_copy_beside(mesh)
+    with running_console(copy.broker, lambda: None):
+        shown = CliRunner().invoke(root, ["--home", str(copy.broker.paths.home), "status"]).stdout
+    assert "two machines run as atlas" in shown
+    assert "online" not in shown
+    assert "standby nominate" not in shown
 
 
 def test_primary_that_never_moved_calls_nobody(open_mesh):
