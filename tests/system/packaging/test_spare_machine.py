@@ -1,4 +1,4 @@
-"""A backup is tried out on a spare machine, on packaged nodes with default settings."""
+"""A backup or a copy of the CA is started on a spare machine, on packaged nodes."""
 
 import re
 from contextlib import ExitStack
@@ -81,7 +81,8 @@ def test_real_ca_survives_each_way_of_restoring_its_backup(site):
     assert site.fetch("laptop", "atlas") == "200"
     revoke_on_real_ca(site, "four")
     site.sh("atlas", "certmesh device show later")
-    site.sh("atlas", "\n".join(re.findall(r"^  sudo (certmesh .*)", printed, re.MULTILINE)))
+    grant, renew = re.findall(r"^  (?:sudo )?(certmesh .*)", printed, re.MULTILINE)
+    site.sh("atlas", f"{grant}; {renew}")
     for name in ("atlas", "birch"):
         for phone in ("one", "two", "three", "four"):
             wait_for_answer(site, phone, "403", name)
@@ -91,3 +92,23 @@ def test_real_ca_survives_each_way_of_restoring_its_backup(site):
     assert len(reviews) == 1, reviews
     site.sh("atlas", f"certmesh review close {reviews[0]['review_id']} --yes")
     site.sh("atlas", "certmesh status --wait healthy --timeout 1m >&2")
+
+
+def test_both_machines_report_a_copy_of_the_disk(site):
+    site.create_mesh("caddy")
+    protect_site(site, "birch")
+    site.make_device("phone")
+    wait_for_answer(site, "phone", "200")
+    disk = site.sh("atlas", "certmesh down >&2; tar -cC /var/lib certmesh | base64")
+    site.sh("atlas", "certmesh up --timeout 3m")
+    site.add_machine("copy")
+    site.sh("copy", "base64 -d | tar -xC /var/lib; systemctl start certmesh", disk)
+
+    def names(name, other):
+        problems = site.ask(name, "status").get("problems", [])
+        texts = [one["text"] for one in problems if one["code"] == "standby.cloned"]
+        return any(site.addresses[other] in text for text in texts)
+
+    eventually(lambda: names("atlas", "copy") and names("copy", "atlas"), within_s=HEAL_S)
+    site.hosts.pop("copy").power_off()
+    revoke_on_real_ca(site, "phone")
