@@ -189,6 +189,7 @@ class PostRestoreMemberToQuery(Body, frozen=True):
 
     `member_id` marks a replaced machine or its successor, which share a name. It must present a
     certificate with that ID, even an expired one, and it is offered this node's bundle.
+    `server_id` requires the same of a host's certificate, and offers nothing.
     """
 
     host: Host
@@ -196,6 +197,7 @@ class PostRestoreMemberToQuery(Body, frozen=True):
     enroll_port: Count
     server_name: Host
     member_id: Hex = ""
+    server_id: Hex = ""
 
 
 class PostRestoreBundleQueryPlan(Reply, frozen=True, tag="collect-plan"):

@@ -142,14 +142,15 @@ def _fetch_trust_bundle(
         mesh_port=0,
         server_name=query.server_name,
     )
+    if server_id := query.member_id or query.server_id:
+        membership = load_membership(paths)
+        assert membership is not None
+        # A machine that was replaced cannot renew its certificate.
+        session = _open_session_without_client_cert(
+            paths, membership, server_id, checks_dates=False
+        )
     if not query.member_id:
         return session.fetch(endpoint, BUNDLE_PATH)
-    membership = load_membership(paths)
-    assert membership is not None
-    # A machine that was replaced cannot renew its certificate.
-    session = _open_session_without_client_cert(
-        paths, membership, query.member_id, checks_dates=False
-    )
     try:
         return session.fetch(endpoint, BUNDLE_PATH, backup.BundleOfferBody(offer))
     except PeerUnreachableError:

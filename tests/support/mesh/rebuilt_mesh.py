@@ -154,7 +154,7 @@ class RebuiltMesh(AddressedMesh):
 
     def _fetch_anonymously(self, node, query, offer):
         server = self._connect(node, query.host, query.addresses, query.server_name)
-        if query.member_id not in {"", server.peer.member_id}:
+        if (query.member_id or query.server_id) not in {"", server.peer.member_id}:
             raise PeerUnreachableError("issued to another member")
         if query.member_id and (self.takes_offers or server is not self[OLD]):
             request = backup.OfferTrustBundle(offer, self._get_peer(node).address)

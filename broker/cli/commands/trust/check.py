@@ -200,7 +200,8 @@ def _require_reachable(ctx: CLIContext, place: proxy_container.ProxyLocation, ad
             ProblemCode.CHECK_CONTAINER_UNKNOWN,
             f"cannot tell whether the container {place.container} reaches {address}: "
             f"{place.obstacle}; this configuration refuses every client unless it uses the host's "
-            "network; to find out, start it, and repeat this with sudo",
+            "network, and has the host's paths for the files; for an exact one, repeat this as "
+            "root while it runs",
             place.container,
         )
         return

@@ -112,15 +112,17 @@ def list_members_to_poll_after_restore(
     endpoints = endpoints or member_queries.pick_due_for_fetch(failover, caller.now_ms)
     if not endpoints and not inquiries and failover.replacement_poll.due:
         return replacement_poll.take_round(failover, batch, caller)
-    return wire.PostRestoreBundleQueryPlan(
-        tuple(
-            wire.PostRestoreMemberToQuery(
-                endpoint.host, endpoint.addresses, endpoint.enroll_port, endpoint.server_name
-            )
-            for endpoint in endpoints
-        ),
-        inquiries=inquiries,
+    queries = tuple(
+        wire.PostRestoreMemberToQuery(
+            one.host,
+            one.addresses,
+            one.enroll_port,
+            one.server_name,
+            server_id=failover.restored.poll.get_expected_id(one.host) if failover.restored else "",
+        )
+        for one in endpoints
     )
+    return wire.PostRestoreBundleQueryPlan(queries, inquiries=inquiries)
 
 
 @handler(by=Service.ROSTER_SYNC)

@@ -130,7 +130,7 @@ def _overrule_fence(
         # Ignoring the successor would lose its revocations, and it would win again on its return.
         raise WithheldError(
             f"{node.host} cannot take over: {reason}",
-            hint="to undo a mistaken restore: certmesh ca reclaim; otherwise see: certmesh status",
+            hint="to see whether `certmesh ca reclaim` can undo the restore: certmesh status",
         )
     if fencing.is_abandoned(node, caller.now_ms):
         raise WithheldError(

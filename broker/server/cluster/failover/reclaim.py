@@ -28,7 +28,7 @@ from broker.wire.events import RosterSyncRequested
 from broker.wire.replacement import ServiceSteps
 from broker.wire.roster import TrustBundleContents
 
-RESTORE_HINT = "restore a backup of the current CA on a new machine: certmesh backup restore FILE"
+RESTORE_HINT = "restore the newest backup on a new machine: certmesh backup restore FILE"
 
 
 def require_possible(failover: FailoverState) -> TrustBundleContents:

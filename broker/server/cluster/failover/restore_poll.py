@@ -79,12 +79,12 @@ class PostRestoreMemberPoll(msgspec.Struct):
     others: tuple[str, ...] = ()
     _peers: dict[str, _PostRestorePeerProgress] = msgspec.field(default_factory=dict)
     _newest: PrimaryJournalPosition | None = None
-    _has_namesake: bool = False
+    _namesake_id: str = ""
     _announced: tuple[str, ...] = ()
 
     @property
     def _hosts(self) -> tuple[str, ...]:
-        namesake = (self.host,) if self._has_namesake or self.old_machine_address else ()
+        namesake = (self.host,) if self._namesake_id or self.old_machine_address else ()
         return tuple(dict.fromkeys((*self.others, *self._announced, *namesake)))
 
     @property
@@ -106,7 +106,7 @@ class PostRestoreMemberPoll(msgspec.Struct):
     def is_replaced(self) -> bool:
         """Whether a later primary with this node's name has ever answered."""
         has_answered = self.was_replaced or self._get_poll_progress_of_host(self.host).answered
-        return self._has_namesake and has_answered
+        return bool(self._namesake_id) and has_answered
 
     @property
     def polled_host_count(self) -> int:
@@ -167,6 +167,13 @@ class PostRestoreMemberPoll(msgspec.Struct):
             case _:
                 return "resuming shortly"
 
+    def get_expected_id(self, host: str) -> str:
+        """Return the member ID that must answer for `host`, or "" if the name is enough.
+
+        The machine that a later primary has stopped has the same name, and relays its bundle.
+        """
+        return self._namesake_id if host == self.host else ""
+
     def add_hosts(self, hosts: tuple[str, ...]) -> None:
         """Add hosts to the poll, excluding this node."""
         self.others = tuple(dict.fromkeys(h for h in (*self.others, *hosts) if h != self.host))
@@ -203,11 +210,13 @@ class PostRestoreMemberPoll(msgspec.Struct):
         position = get_position(body)
         self._newest = max(position, self._newest or position)
         if self.member_id and position == self.newest:
-            self._has_namesake = any(
-                holder.endpoint.host == self.host == body.head.primary
-                and holder.member_id != self.member_id
+            namesakes = (
+                holder.member_id
                 for holder in body.key_holders
+                if holder.endpoint.host == self.host == body.head.primary
+                and holder.member_id != self.member_id
             )
+            self._namesake_id = next(namesakes, "")
         self.evidence.add_bundle(body)
         self.add_hosts(tuple(holder.endpoint.host for holder in body.key_holders))
 

@@ -102,9 +102,12 @@ def _describe_replaced_ca(health: HealthState, at: Moment, text: str, rejoin: st
         text += f". {running.host} has the CA's key and records, and can take over"
         action = Action(advice=f"once {running.host} or that machine is the primary, {retire}")
     else:
-        action = Action(advice=retire if refusal else f"{RECLAIM.text}; otherwise, {retire}")
+        advice = f"if that machine stays the CA, {retire}"
+        action = Action(advice=advice if refusal else f"{RECLAIM.text}; {advice}")
     alert = build_problem(
-        Code.RESTORE_REPLACED, f"the CA has stopped, because {node.explain_fence()}", RECLAIM
+        Code.RESTORE_REPLACED,
+        f"the CA has stopped, because {node.explain_fence()}",
+        Action("certmesh status") if refusal else RECLAIM,
     )
     problem = attach(build_problem(Code.NODE_REMOVED, text, action), ())
     return replace(problem, effects=(attach(alert, ()),))

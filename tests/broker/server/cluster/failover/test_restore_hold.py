@@ -158,3 +158,17 @@ def test_member_that_has_not_missed_the_primary_yet_is_asked_again(open_mesh):
     search.add_witnesses([birch])
     ask(primary_contact=None)  # as from release 0.6.0
     assert (search.is_done, search.found) == (True, None)
+
+
+@pytest.mark.long
+def test_stopped_machine_does_not_pass_for_its_dead_successor(open_mesh):
+    """It answers under the same name, with the successor's bundle."""
+    mesh = open_mesh("birch")
+    mesh.has_mdns = True
+    file = take_backup(mesh["atlas"].broker, str(mesh.home / "kept.cmbackup"))
+    mesh.rebuild(file, mesh.take_image())
+    mesh.boot(OLD)
+    mesh.run(POLL_MS, until=lambda: is_fenced(mesh) and mesh.follows("birch", "atlas"))
+    new = mesh.restore(file, mesh[OLD])
+    mesh.move("atlas", "10.1.0.101")
+    mesh.run(POLL_MS, until=lambda: mesh.is_active_primary(new))
