@@ -33,6 +33,25 @@ class StoredCertificate(Body, frozen=True):
     not_after: ids.UnixSeconds
 
 
+class SourceFault(Body, frozen=True):
+    """Why a service gets no new certificate from its source, and what cures that.
+
+    `cause` is a `broker.common.deploy.source_faults.Cause`, or one of a later release. `advice`
+    says what to do, or when `command` applies. That is empty unless a certmesh command is the cure.
+    """
+
+    cause: ids.Text
+    reason: ids.Text
+    advice: ids.Text = ""
+    command: ids.Text = ""
+
+    @property
+    def text(self) -> str:
+        """The whole fault as one sentence, for logs, alerts and older releases."""
+        remedy = f"{self.advice}, run sudo {self.command}" if self.command else self.advice
+        return "; ".join(filter(None, (self.reason, remedy)))
+
+
 class SourceReport(Body, frozen=True):
     """The files that another program renews, their issuer, and the names of the service."""
 

@@ -5,7 +5,7 @@ from typing import Literal
 import msgspec
 
 from broker.wire.base import RedactedRepr
-from broker.wire.deployments import DeploymentStep
+from broker.wire.deployments import DeploymentStep, SourceFault
 
 CRASH_WINDOW_MS = 60_000
 """A crash this soon after a reload is blamed on the reload."""
@@ -130,6 +130,7 @@ class DeployResult(msgspec.Struct, frozen=True):
         pid: The main process of the observed container, or 0.
         successor: The container that runs in place of the missing one, if one was sought.
         fullchain: The answer to `fetch`, in PEM. A pair that is refused fails at the step `issue`.
+        fault: Why `fetch` has refused the pair. `detail` is its text.
     """
 
     step: DeploymentStep = ""
@@ -143,3 +144,4 @@ class DeployResult(msgspec.Struct, frozen=True):
     pid: int = 0
     successor: str = ""
     fullchain: str = ""
+    fault: SourceFault | None = None

@@ -22,7 +22,6 @@ from broker.common.deploy.messages import Source
 from broker.common.errors import FileRejectedError
 from broker.common.host import system_roots
 from broker.common.runtime import unsafe_dirs
-from broker.common.text import abbreviate_list
 
 CHAIN_BYTES_MAX = 32_768
 """Keeps the root helper's reply within its limit."""
@@ -30,10 +29,6 @@ _CHAIN_HINTS = {
     "missing_intermediate": "use the file with the whole chain, such as fullchain.pem",
     "unknown_root": "if it is from a staging server, get one from the production server",
 }
-
-
-class NamesMissingError(FileRejectedError):
-    """The certificate lacks a name that the service had when it was set up."""
 
 
 class Pair(NamedTuple):
@@ -57,8 +52,6 @@ def read(source: Source) -> Pair:
         raise FileRejectedError(f"{source.certificate} has over {CHAIN_BYTES_MAX >> 10} KiB of PEM")
     _require_trusted(source.certificate, chain)
     names = tuple(dict.fromkeys(name.lower() for name in get_sans(certificates[0])))
-    if missing := [name for name in source.names if not is_covered(name, names)]:
-        raise NamesMissingError(f"{source.certificate} lacks {abbreviate_list(missing)}")
     key = load_der_private_key(_load_key(source.key), None)
     if key.public_key() != certificates[0].public_key():
         raise FileRejectedError(f"the key in {source.key} does not match {source.certificate}")
@@ -105,6 +98,10 @@ def _require_trusted(path: str, chain: tuple[bytes, ...]) -> None:
             f"clients would reject {path}, because {problem.detail}",
             hint=_CHAIN_HINTS.get(problem.kind, ""),
         )
+
+
+def list_uncovered(wanted: tuple[str, ...], names: tuple[str, ...]) -> list[str]:
+    return [name for name in wanted if not is_covered(name, names)]
 
 
 def is_covered(name: str, names: tuple[str, ...]) -> bool:

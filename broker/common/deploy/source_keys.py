@@ -5,15 +5,14 @@ stay for as long as it may roll back to them, because their program may have ove
 """
 
 import hashlib
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
+from broker.common.deploy import source_faults
 from broker.common.deploy.messages import DeployRequest, DeployResult, Source
 from broker.common.errors import FileRejectedError
 from broker.common.host.service_files import CERTIFICATE_FILES
 from broker.common.runtime.files import ensure_private_directory, write_atomic
-from broker.common.text import TEXT_LENGTH_MAX, replace_unprintable, truncate
 
 _PEM_END = b"-----END CERTIFICATE-----\n"
 
@@ -24,17 +23,20 @@ def compute_id(fullchain: bytes) -> str:
 
 def fetch(source: Source | None, request: DeployRequest, directory: Path) -> DeployResult:
     """Keep the source's current key, and return its certificates or why the pair is refused."""
-    from broker.common.deploy.source import NamesMissingError, read  # noqa: PLC0415 (a third of the helper's start time)
+    from broker.common.deploy.source import list_uncovered, read  # noqa: PLC0415 (a third of the helper's start time)
 
     if source is None:
-        return _refuse("root has recorded no --from for this service", "repeat its cert add line")
+        reason = "root has recorded no --from for this service"
+        return source_faults.refuse(
+            source_faults.build("missing", reason, "repeat its cert add line")
+        )
     try:
         pair = read(source)
-    except NamesMissingError as error:
-        edit = ("sudo", "certmesh", "cert", "edit", request.label, *source.options)
-        return _refuse(error.detail, f"if that is intended, run {shlex.join(edit)}")
     except FileRejectedError as error:
-        return _refuse(error.detail, error.hint)
+        return source_faults.refuse(source_faults.describe_error(error))
+    if missing := list_uncovered(source.names, pair.names):
+        fault = source_faults.describe_missing_names(request.label, source, missing)
+        return source_faults.refuse(fault)
     current = directory / compute_id(pair.fullchain)
     try:
         ensure_private_directory(directory)
@@ -66,8 +68,3 @@ def add_key_files(files: Mapping[str, bytes], directory: Path) -> dict[str, byte
         raise ValueError(f"{directory} lacks the key of this certificate") from None
     chain = fullchain.partition(_PEM_END)[2]
     return {**files, "key.pem": key, "combined.pem": key + fullchain, "chain.pem": chain}
-
-
-def _refuse(reason: str, hint: str) -> DeployResult:
-    text = replace_unprintable("; ".join(filter(None, (reason, hint))))
-    return DeployResult("issue", truncate(text, TEXT_LENGTH_MAX))
