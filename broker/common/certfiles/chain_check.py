@@ -1,11 +1,11 @@
 """Verify a server's certificate chain as a TLS client does, and explain a rejection.
 
-The verdict is that of `cryptography`'s RFC 5280 path validation. The rest of this module only looks
-for a reason that tells an operator what to change.
+The verdict is OpenSSL's. This module adds the dates, so that the time can be an argument, and the
+browsers' demand for a subject alternative name. The rest only looks for a reason that tells an
+operator what to change. Other nodes are not verified here, but by the stricter rules of the mesh.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from ipaddress import ip_address, ip_network
 from typing import Final, Literal
@@ -13,10 +13,16 @@ from typing import Final, Literal
 import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.x509.oid import ExtendedKeyUsageOID
-from cryptography.x509.verification import PolicyBuilder, Store, VerificationError
+from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.x509.oid import PublicKeyAlgorithmOID
 
-from broker.common.certfiles.x509_fields import PARSE_ERRORS, get_sans, load_third_party_certificate
+from broker.common.certfiles import openssl_verdict
+from broker.common.certfiles.x509_fields import (
+    PARSE_ERRORS,
+    get_extension,
+    get_sans,
+    load_third_party_certificate,
+)
 from broker.common.text import replace_unprintable, truncate
 
 CHAIN_LENGTH_MAX: Final = 8
@@ -28,7 +34,13 @@ MISSING_CROSS_CERTIFICATE: Final = (
     "clients that trust only the previous root reject it, because it has no cross-certificate"
 )
 
-_VERIFY_ERRORS: tuple[type[Exception], ...] = (VerificationError, InvalidSignature, *PARSE_ERRORS)
+_VERIFY_ERRORS: tuple[type[Exception], ...] = (InvalidSignature, *PARSE_ERRORS)
+_RSA_KEYS: Final = (PublicKeyAlgorithmOID.RSAES_PKCS1_v1_5, PublicKeyAlgorithmOID.RSASSA_PSS)
+
+# OpenSSL's X509_V_ERR_* values.
+_NO_PATH_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})
+_NAME_CONSTRAINT_CODES: Final = frozenset({47, 48})
+_INVALID_PURPOSE_CODE: Final = 26
 
 ProblemKind = Literal[
     "unreadable",
@@ -37,9 +49,11 @@ ProblemKind = Literal[
     "missing_intermediate",
     "wrong_intermediate",
     "unknown_root",
+    "unknown_issuer",
     "name_constraints",
     "invalid",
 ]
+"""With `unknown_issuer`, the chain does not show whether an intermediate or a root is missing."""
 NO_INTERMEDIATE = "the chain has no intermediate certificate"
 
 
@@ -62,13 +76,7 @@ def find_chain_problem(
     try:
         leaf, *intermediates = map(load_third_party_certificate, chain[:CHAIN_LENGTH_MAX])
         anchors = [load_third_party_certificate(root) for root in roots]
-        try:
-            _verify(leaf, intermediates, anchors, moment)
-        except VerificationError as error:
-            kind, detail = next(
-                _iter_reasons(leaf, intermediates, anchors, moment),
-                ("invalid", f"the chain is invalid ({error})"),
-            )
+        for kind, detail in _iter_reasons(leaf, intermediates, anchors, moment):
             return ChainProblem(kind, truncate(replace_unprintable(detail), DETAIL_LENGTH_MAX))
     except PARSE_ERRORS:
         return ChainProblem("unreadable", "the chain contains a malformed certificate")
@@ -101,51 +109,90 @@ def format_issuer(certificate: x509.Certificate) -> str:
     return truncate(replace_unprintable(text), NAME_LENGTH_MAX) or format_name(issuer)
 
 
-def _verify(
-    leaf: x509.Certificate,
-    intermediates: list[x509.Certificate],
-    anchors: list[x509.Certificate],
-    moment: datetime,
-) -> None:
-    if not (names := get_sans(leaf)):
-        raise VerificationError("the certificate has no subject alternative name")
-    subject = _parse_general_name(names[0].replace("*", "any", 1))
-    policy = PolicyBuilder().store(Store(anchors)).time(moment)
-    policy.build_server_verifier(subject).verify(leaf, intermediates)
-
-
 def _iter_reasons(
     leaf: x509.Certificate,
     intermediates: list[x509.Certificate],
     anchors: list[x509.Certificate],
     moment: datetime,
 ) -> Iterator[tuple[ProblemKind, str]]:
-    """Yield what is wrong with a rejected chain, most fundamental first."""
-    path = _build_path(leaf, [*anchors, *intermediates], anchors)
-    top = path[-1]
-    if top not in anchors:
-        if top is not leaf or top.issuer == top.subject:
-            yield "unknown_root", f"the chain leads to the untrusted CA {format_name(top.issuer)}"
-        elif intermediates:
-            yield "wrong_intermediate", "the intermediate in the chain did not issue it"
-        else:
-            yield "missing_intermediate", NO_INTERMEDIATE
+    """Yield what is wrong with a chain, most fundamental first."""
+
+    def is_out_of_date(certificate: x509.Certificate) -> bool:
+        return not certificate.not_valid_before_utc <= moment <= certificate.not_valid_after_utc
+
+    def encode_current(certificates: list[x509.Certificate]) -> tuple[bytes, ...]:
+        return tuple(c.public_bytes(Encoding.DER) for c in certificates if not is_out_of_date(c))
+
+    rejection = openssl_verdict.find_rejection(
+        (leaf.public_bytes(Encoding.DER), *encode_current(intermediates)),
+        encode_current(anchors),
+        has_rsa_key=leaf.public_key_algorithm_oid in _RSA_KEYS,
+    )
+    # OpenSSL prefers a trusted issuer, and then one that is valid now.
+    candidates = sorted(anchors, key=is_out_of_date) + sorted(intermediates, key=is_out_of_date)
+    path = _build_path(leaf, candidates, anchors)
+    if rejection and rejection.code in _NO_PATH_CODES and path[-1] not in anchors:
+        yield _explain_dead_end(path, intermediates, anchors)
     for certificate in path:
-        role = "it" if certificate is leaf else f"its issuer {format_name(certificate.subject)}"
-        if moment > certificate.not_valid_after_utc:
-            yield "validity", f"{role} expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
-        if moment < certificate.not_valid_before_utc:
-            start = f"{certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
-            yield "validity", f"{role} is not valid until {start}"
-    for issuer in path[1:]:
-        for name in get_sans(leaf):
-            if not is_name_permitted(issuer, name):
-                culprit = "the root" if issuer in anchors else "the intermediate in the chain"
-                yield "name_constraints", f"{culprit} does not permit the name {name}"
-    with suppress(x509.ExtensionNotFound):
-        usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-        if ExtendedKeyUsageOID.SERVER_AUTH not in usages:
-            yield "usage", "it is not a server certificate"
+        if is_out_of_date(certificate):
+            role = "it" if certificate is leaf else f"its issuer {format_name(certificate.subject)}"
+            yield "validity", f"{role} {_describe_dates(certificate, moment)}"
+    if rejection:
+        yield _explain_rejection(rejection, path, anchors)
+    if not get_sans(leaf):
+        yield "invalid", "it has no subject alternative name, and browsers ignore the common name"
+
+
+def _describe_dates(certificate: x509.Certificate, moment: datetime) -> str:
+    if moment > certificate.not_valid_after_utc:
+        return f"expired on {certificate.not_valid_after_utc:%Y-%m-%d}"
+    return f"is not valid until {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+
+
+def _explain_dead_end(
+    path: list[x509.Certificate],
+    intermediates: list[x509.Certificate],
+    anchors: list[x509.Certificate],
+) -> tuple[ProblemKind, str]:
+    """Tell a missing intermediate from an untrusted root, as far as the certificates show it."""
+    top = path[-1]
+    issuer = format_name(top.issuer)
+    issuers_issuer = _get_issuers_issuer(top)
+    if top.issuer in (top.subject, issuers_issuer):
+        return "unknown_root", f"the chain leads to the untrusted CA {issuer}"
+    if len(path) == 1:
+        if intermediates:
+            return "wrong_intermediate", "the intermediate in the chain did not issue it"
+        return "missing_intermediate", NO_INTERMEDIATE
+    unused = [each for each in intermediates if each not in path and each not in anchors]
+    if issuers_issuer or any(_is_issuer(root, each) for each in unused for root in anchors):
+        return "missing_intermediate", f"the chain lacks the intermediate {issuer}"
+    return "unknown_issuer", f"the chain leads to the untrusted CA {issuer}, or is incomplete"
+
+
+def _get_issuers_issuer(certificate: x509.Certificate) -> x509.Name | None:
+    """Return who issued the certificate's issuer, which some CAs record (RFC 5280 4.2.1.1)."""
+    identifier = get_extension(certificate, x509.AuthorityKeyIdentifier)
+    names = (identifier.authority_cert_issuer if identifier else None) or ()
+    return next((name.value for name in names if isinstance(name, x509.DirectoryName)), None)
+
+
+def _explain_rejection(
+    rejection: openssl_verdict.Rejection,
+    path: list[x509.Certificate],
+    anchors: list[x509.Certificate],
+) -> tuple[ProblemKind, str]:
+    leaf, *issuers = path
+    if rejection.code in _NAME_CONSTRAINT_CODES:
+        for issuer in issuers:
+            for name in get_sans(leaf):
+                if not is_name_permitted(issuer, name):
+                    culprit = "the root" if issuer in anchors else "the intermediate in the chain"
+                    return "name_constraints", f"{culprit} does not permit the name {name}"
+        return "name_constraints", "a CA in the chain does not permit one of its names"
+    if rejection.code == _INVALID_PURPOSE_CODE:
+        return "usage", "it is not a server certificate, or its CA may not issue one"
+    return "invalid", f"the chain is invalid ({rejection.message})"
 
 
 def _build_path(

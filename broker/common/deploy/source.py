@@ -28,6 +28,7 @@ CHAIN_BYTES_MAX = 32_768
 _CHAIN_HINTS = {
     "missing_intermediate": "use the file with the whole chain, such as fullchain.pem",
     "unknown_root": "if it is from a staging server, get one from the production server",
+    "unknown_issuer": "use the file with the whole chain, from a CA that is not a staging server",
 }
 
 
