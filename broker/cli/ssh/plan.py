@@ -58,7 +58,10 @@ def make(request: SSHSetupRequest, previous: SSHSetup | None, view: SSHTrustView
         MeshError: The change cannot work, or would end logins that work now.
     """
     if not config.is_installed("ssh"):
-        raise NotFoundError("OpenSSH is not installed", hint="install openssh-server")
+        raise NotFoundError(
+            "the OpenSSH client (ssh) is not installed",
+            hint="install openssh-client, which Fedora, RHEL and SUSE call openssh-clients",
+        )
     _require_same_mesh(request, previous, view)
     found = _inspect_sshd(request, previous)
     described = None
