@@ -8,7 +8,6 @@ from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
 from broker.cli.options import CommandGroup, pass_session
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.output import draw_qr
 from broker.cli.terminal.prompt import read_secret_from_file_or_stdin
 from broker.common.duration import format_duration
 from broker.common.errors import BadCredentialError
@@ -103,7 +102,7 @@ def _print_new_totp_secret(ctx: CLIContext, view: TOTPRotationView) -> None:
     ctx.screen.line(f"new TOTP key  {view.totp_key}")
     ctx.screen.line(f"              {view.totp_uri}")
     if sys.stdout.isatty():
-        draw_qr(view.totp_uri, sys.stdout)
+        ctx.screen.draw_qr(view.totp_uri, sys.stdout)
     ctx.screen.print_note(
         "the old key stays valid until you confirm the new one; within "
         f"{format_duration(view.ttl_s)}, run: "

@@ -17,7 +17,6 @@ from broker.cli.revocation import enforcement
 from broker.cli.revocation import options as revoking
 from broker.cli.terminal.arguments import HOST, matches_id_or_host, resolve_id_from_prefix_or_host
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.output import draw_qr
 from broker.common.clock import wall_clock_s
 from broker.common.display import theft_text, wildcards
 from broker.common.display.formatting import format_count, format_rfc3339, short_id
@@ -145,7 +144,7 @@ def create(  # noqa: PLR0913 (one parameter per option)
         return
     ctx.screen.line(created.invite)
     if qr:
-        draw_qr(created.invite, sys.stderr)
+        ctx.screen.draw_qr(created.invite, sys.stderr)
     for note in _describe_new_invite(created, rejoin=rejoin):
         ctx.screen.print_note(note)
     if not _is_standby(api):  # the invite has the primary's addresses

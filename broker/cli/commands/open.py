@@ -10,8 +10,8 @@ import click
 from broker.cli.context import CLIContext
 from broker.cli.node.service_dns import ServiceAddresses, find_notes, list_own_addresses
 from broker.cli.options import CommandWithGlobalOptions, pass_session
+from broker.cli.terminal import qr_code
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.output import draw_qr
 from broker.common import rehearsal
 from broker.common.duration import format_duration
 from broker.common.errors import MeshError
@@ -71,7 +71,8 @@ def open_(
         return
     ctx.screen.line(link.url)
     if (https and sys.stdout.isatty()) if qr is None else qr:
-        draw_qr(link.url, sys.stdout)
+        ctx.screen.draw_qr(link.url, sys.stdout)
+        ctx.screen.print_note(qr_code.ANDROID_NOTE)
     ctx.screen.print_note(
         f"single-use link for {link.operator}, valid for {format_duration(link.ttl_s)}"
     )

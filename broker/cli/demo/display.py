@@ -4,6 +4,7 @@ Color and QR codes are used only on a terminal. With `--json`, these lines go to
 contains only the final JSON object.
 """
 
+import os
 import sys
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import click
 import msgspec
 
 from broker.cli.demo.checks import StepError
+from broker.cli.terminal import qr_code
 from broker.common.display.formatting import escape_for_terminal
 
 TAIL_LINES = 15
@@ -32,9 +34,10 @@ class DemoProgressPrinter(msgspec.Struct, frozen=True):
             self.print_line(f"{INDENT}{escape_for_terminal(text)}" if text else "")
 
     def print_qr_code(self, text: str) -> None:
-        """Print a QR code, but only on a terminal."""
+        """Print `text` as a QR code, but only on a terminal."""
         if sys.stdout.isatty() and not self.json:
-            self.print_line("\n".join(INDENT + row for row in text.splitlines()))
+            code = qr_code.render(text, color=self.color and "NO_COLOR" not in os.environ)
+            self.print_line("\n".join(INDENT + row for row in code.splitlines()))
 
     def print_step_passed(self, number: int, name: str, detail: str, took_s: float) -> None:
         """Print the result line of a step that passed."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 import click
 
+from broker.cli.terminal import qr_code
 from broker.common.display import hints, vocabulary
 from broker.common.display.formatting import escape_for_terminal
 
@@ -115,13 +116,17 @@ class Screen:
 
     def print_status_line(self, status: str, rest: str) -> None:
         """Print a line that starts with a status word, colored if color is enabled."""
-        if self._should_use_color():
+        if self._should_use_color(sys.stdout):
             status = _apply_style(status, _STYLES.get(status, ""))
         sys.stdout.write(f"{status}{escape_for_terminal(rest)}".rstrip() + "\n")
 
     def print_multiline(self, text: str) -> None:
-        """Print multi-line text, such as PEM or a QR code."""
+        """Print multi-line text, such as PEM."""
         sys.stdout.write("\n".join(escape_for_terminal(line) for line in text.splitlines()) + "\n")
+
+    def draw_qr(self, text: str, out: TextIO) -> None:
+        """Print `text` as a QR code on `out`."""
+        out.write(f"\n{qr_code.render(text, color=self._should_use_color(out))}\n")
 
     def print_note(self, text: str) -> None:
         """Print a progress message to stderr unless `--quiet` is set."""
@@ -172,7 +177,7 @@ class Screen:
         self, headings: Sequence[str], rows: Sequence[Sequence[str]]
     ) -> list[str] | None:
         """Return the lines, or None if cells must be folded or may have wide characters."""
-        has_color, on_terminal = self._should_use_color(), sys.stdout.isatty()
+        has_color, on_terminal = self._should_use_color(sys.stdout), sys.stdout.isatty()
         if (on_terminal and not has_color) or _RICH_VARIABLES & os.environ.keys():
             return None  # without color, rich still uses bold and dim
         cells = [list(headings), *([escape_for_terminal(text) for text in row] for row in rows)]
@@ -213,12 +218,12 @@ class Screen:
             console.print(table)
         sys.stdout.write("".join(f"{line.rstrip()}\n" for line in captured.get().splitlines()))
 
-    def _should_use_color(self) -> bool:
+    def _should_use_color(self, out: TextIO) -> bool:
         """Return whether to use color, following the same rules as rich does for tables."""
         if self.color != "auto":
             return self.color == "always"
         plain = "NO_COLOR" in os.environ or os.environ.get("TERM", "") in {"dumb", "unknown"}
-        return sys.stdout.isatty() and not plain
+        return out.isatty() and not plain
 
     def _create_rich_console(self) -> "Console":
         from rich.console import Console  # noqa: PLC0415 (slow import, needed only for tables)
@@ -254,11 +259,3 @@ def _make_literal_table_cell(text: str) -> "Text":
 
     escaped = escape_for_terminal(text)
     return Text(escaped, style=_STYLES.get(escaped, ""))
-
-
-def draw_qr(text: str, out: TextIO) -> None:
-    """Print `text` as a QR code, two modules per character, with the quiet zone scanners need."""
-    import segno  # noqa: PLC0415 (needed only for QR codes)
-
-    out.write("\n")
-    segno.make(text, error="l").terminal(out=out, compact=True, border=2)

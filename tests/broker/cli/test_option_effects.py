@@ -20,8 +20,6 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
-from broker.cli.commands import open as open_command
-from broker.cli.commands.trust import page as trust_page
 from broker.cli.demo import command as demo_command
 from broker.cli.demo.context import DemoOptions
 from broker.cli.node import timer
@@ -262,7 +260,9 @@ def test_trust_page_prints_a_qr_code_on_request_and_can_be_disabled(
     )
     paths.membership.write_bytes(msgspec.json.encode(member))
     paths.settings.write_text(f'[listen]\nhttp = "{silent_address}"\n')
-    monkeypatch.setattr(trust_page, "draw_qr", lambda url, _stream: drawn.append(url))
+    monkeypatch.setattr(
+        "broker.cli.terminal.output.Screen.draw_qr", lambda _self, url, _stream: drawn.append(url)
+    )
     assert (certmesh("trust", "page", "--no-qr").status, drawn) == (Exit.OK, [])
     assert (certmesh("trust", "page", "--qr").status, len(drawn)) == (Exit.OK, 1)
     assert certmesh("trust", "page", "--disable").status == Exit.OK
@@ -274,7 +274,9 @@ def test_open_omits_the_qr_code_on_request(
 ) -> None:
     link, drawn = DashboardLoginLink("https://atlas/#x", 60, "ann", ("admin",)), []
     console.answer("POST", "/v1/dashboard/open", link)
-    monkeypatch.setattr(open_command, "draw_qr", lambda url, _stream: drawn.append(url))
+    monkeypatch.setattr(
+        "broker.cli.terminal.output.Screen.draw_qr", lambda _self, url, _stream: drawn.append(url)
+    )
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _self: True)
     assert (certmesh("open", "--https", "--no-qr").status, drawn) == (Exit.OK, [])
     assert (certmesh("open", "--https").status, drawn) == (Exit.OK, [link.url])

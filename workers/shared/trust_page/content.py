@@ -38,10 +38,18 @@ _PLATFORM_BY_AGENT = {
     "iPhone": "ios",
     "iPad": "ios",
     "Android": "android",
+    "SamsungBrowser": "android",
+    "CriOS": "ios",
+    "FxiOS": "ios",
+    "EdgiOS": "ios",
     "Windows": "windows",
     "Macintosh": "macos",
+    "Firefox": "firefox",
     "Linux": "linux",
 }
+"""The first match counts. In desktop mode, a phone or tablet claims to be a Mac or a Linux PC, and
+at most the browser's name gives it away. Firefox uses the system's store on Windows and macOS.
+"""
 
 
 class TrustPageInputs(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from msgspec import to_builtins
 
 from broker.cli.api.client import APIClient
 from broker.cli.context import CLIContext
-from broker.cli.terminal.output import draw_qr
+from broker.cli.terminal import qr_code
 from broker.common.display.formatting import format_rfc3339, group_digits
 from broker.common.errors import MeshError
 from broker.common.runtime.exit_codes import Exit
@@ -71,7 +71,7 @@ def _interrupted_only_once() -> Iterator[Callable[[], None]]:
 
 def _print_link(ctx: CLIContext, link: PhoneLink) -> None:
     if sys.stdout.isatty():
-        draw_qr(link.url, sys.stdout)
+        ctx.screen.draw_qr(link.url, sys.stdout)
     ctx.screen.line(f"link: {link.url}")
     ctx.screen.line(f"password: {link.password}")
     for root in link.roots:
@@ -82,6 +82,7 @@ def _print_link(ctx: CLIContext, link: PhoneLink) -> None:
         f"open the link on the phone within ten minutes; the firewall must allow port "
         f"{urlsplit(link.url).port}"
     )
+    ctx.screen.print_note(qr_code.ANDROID_NOTE)
     ctx.screen.print_note(
         "type the password only where the phone imports the file, never in a web page"
     )

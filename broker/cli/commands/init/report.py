@@ -10,7 +10,6 @@ from msgspec.structs import asdict
 from broker.cli.commands.init import profiles, recovery_kit
 from broker.cli.context import OPERATOR_VARIABLE, CLIContext
 from broker.cli.terminal.json_output import to_json_value
-from broker.cli.terminal.output import draw_qr
 from broker.common.display.example_domain import choose_example_domain
 from broker.common.display.formatting import group_digits
 from broker.wire.authority import CreateMeshResult
@@ -127,5 +126,5 @@ class NewMesh(msgspec.Struct, frozen=True):
 
 def print_totp_qr(ctx: CLIContext, created: CreateMeshResult) -> None:
     ctx.screen.print_note("TOTP key, to scan with an authenticator app:")
-    draw_qr(created.totp_uri, sys.stderr)
+    ctx.screen.draw_qr(created.totp_uri, sys.stderr)
     sys.stderr.flush()

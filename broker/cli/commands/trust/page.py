@@ -9,7 +9,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node import shared_settings
 from broker.cli.node.readiness import accepts_tcp_connections
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.terminal.output import draw_qr
+from broker.cli.terminal import qr_code
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.cli.truststore.anchor import load_node_trust_anchors
 from broker.common.certfiles.root_formats import RootFingerprints, compute_root_fingerprints
@@ -64,7 +64,8 @@ def page(
     else:
         _print_summary(ctx, url, other_urls, root, others)
         if url and (sys.stdout.isatty() if qr is None else qr):
-            draw_qr(url, sys.stdout)
+            ctx.screen.draw_qr(url, sys.stdout)
+            ctx.screen.print_note(qr_code.ANDROID_NOTE)
         if is_serving:
             _print_next_steps(ctx, url, root.sha256)
         elif not url and enable is None:

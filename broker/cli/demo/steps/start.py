@@ -5,7 +5,6 @@ import stat
 import sys
 from pathlib import Path
 
-import segno
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
@@ -87,7 +86,8 @@ def check_new_ca_constraints_and_keys(ctx: DemoContext) -> str:
         f"TOTP key for new hosts: {group_digits(key)}",
     )
     uri = str(ctx.init_result.get("totp_uri", ""))
-    ctx.display.print_qr_code(_render_qr_code(uri) if uri else "")
+    if uri:
+        ctx.display.print_qr_code(uri)
     return f'"{MESH}"  CA sha256:{group_digits(ctx.pin[:16])}, constrained, keys encrypted'
 
 
@@ -127,15 +127,3 @@ def _check_not_plain_der_key(path: Path) -> None:
     except (ValueError, TypeError):
         return
     raise StepError(f"{path} is an unencrypted private key")
-
-
-def _render_qr_code(uri: str) -> str:
-    """Render `uri` as a QR code in half-block characters, dark on light for phone cameras."""
-    matrix = [list(row) for row in segno.make(uri, error="l", micro=False).matrix_iter(border=2)]
-    if len(matrix) % 2:
-        matrix.append([0] * len(matrix[0]))
-    halves = {(0, 0): "█", (0, 1): "▀", (1, 0): "▄", (1, 1): " "}
-    return "\n".join(
-        "".join(halves[bool(top), bool(bottom)] for top, bottom in zip(upper, lower, strict=True))
-        for upper, lower in zip(matrix[::2], matrix[1::2], strict=True)
-    )

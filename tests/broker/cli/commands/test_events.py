@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.terminal.output import draw_qr
+from broker.cli.terminal.output import Screen
 from broker.common.display.audit_text import TEMPLATES, describe_audit_entry
 from broker.common.errors import ForbiddenError
 from broker.common.runtime.exit_codes import Exit
@@ -212,7 +212,7 @@ def test_open_command_prints_the_https_link_as_a_qr_code(
     link = DashboardLoginLink("https://192.168.1.10:8443/login/x", 120, "ann", ("admin",))
     console.answer("POST", "/v1/dashboard/open", link)
     code = io.StringIO()
-    draw_qr(link.url, code)
+    Screen(json=False, quiet=False, color="auto").draw_qr(link.url, code)
     assert (
         certmesh("open", "--https", "--port", "8443", "--qr").out
         == f"{link.url}\n{code.getvalue()}"
