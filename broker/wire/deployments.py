@@ -59,6 +59,7 @@ class SourceReport(Body, frozen=True):
     key: ids.Text = ""
     issuer: ids.Text = ""
     names: Annotated[tuple[ids.Text, ...], Meta(max_length=SOURCE_NAMES_MAX)] = ()
+    ca: ids.Text = ""
 
 
 class SiteReport(Body, frozen=True):

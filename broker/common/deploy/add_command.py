@@ -13,6 +13,7 @@ def list_words(entered: ServiceDescription, names: Sequence[str] = ()) -> list[s
     return [
         *("cert", "add", entered.label),
         *(entered.source.options if entered.source else ()),
+        *_value("--from-ca", entered.source.ca if entered.source else ""),
         *_repeat("--name", entered.source.names if entered.source else names),
         *_value("--use", entered.use or ""),
         *_value("--to", entered.place),

@@ -18,11 +18,15 @@ class Source(msgspec.Struct, frozen=True):
     """The files that another program renews, and the names under which the service uses them.
 
     As entered, `certificate` may be a directory, `key` may be empty, and there are no `names`.
+    `roots` replace the system's. They are the DER certificates that `ca` had when it was given,
+    because the node, which probes with them, may be unable to read that file.
     """
 
     certificate: str
     key: str = ""
     names: tuple[str, ...] = ()
+    ca: str = ""
+    roots: tuple[bytes, ...] = ()
 
     @property
     def options(self) -> tuple[str, ...]:
@@ -145,3 +149,8 @@ class DeployResult(msgspec.Struct, frozen=True):
     successor: str = ""
     fullchain: str = ""
     fault: SourceFault | None = None
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether `fetch` has given up on a mount that does not answer."""
+        return self.fault is not None and self.fault.cause == "slow"

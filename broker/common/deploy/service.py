@@ -205,7 +205,8 @@ class SavedService(NamedTuple):
     """The contents of `LABEL.json`. Every release stores both parts in one flat object.
 
     Release 0.5.0 would ignore a source, and replace its certificate with one from the CA. Such an
-    object is therefore put in an array, which that release refuses.
+    object is therefore put in an array, which that release refuses. Release 0.6.0 would ignore a
+    source's own roots, and refuses the second array that is put around those.
     """
 
     config: ServiceDescription
@@ -213,6 +214,8 @@ class SavedService(NamedTuple):
 
     @classmethod
     def decode(cls, raw: bytes) -> "SavedService":
+        if raw.startswith(b"[["):
+            raw = raw.strip()[1:-1]
         if raw.startswith(b"["):
             (config,) = decode_json(raw, tuple[ServiceDescription])
             (request,) = decode_json(raw, tuple[CommandRequest])
@@ -222,7 +225,7 @@ class SavedService(NamedTuple):
     def encode(self) -> bytes:
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
         if self.config.source:
-            return msgspec.json.encode([fields])
+            return msgspec.json.encode([[fields]] if self.config.source.roots else [fields])
         del fields["source"]
         return msgspec.json.encode(fields)
 

@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -90,3 +91,20 @@ def _sign(issuer, title, lifetime_s, names=(), *, key=None, age_s=0) -> Issued:
         usages = x509.ExtendedKeyUsage([x509.ExtendedKeyUsageOID.SERVER_AUTH])
         builder = builder.add_extension(sans, critical=False).add_extension(usages, critical=False)
     return Issued(key, [builder.sign(signer, hashes.SHA256()), *above])
+
+
+def encode_traefik_store(**resolvers: list[Issued]) -> bytes:
+    """Return an `acme.json` as Traefik 2 and 3 write it."""
+
+    def describe(issued):
+        name = issued.chain[0].subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)[0].value
+        key = issued.encode_key(PrivateFormat.TraditionalOpenSSL)
+        pair = {"certificate": issued.fullchain, "key": key}
+        return {"domain": {"main": name}, **pair, "Store": "default"}
+
+    account = {"Email": "", "PrivateKey": b"the account's key", "KeyType": "4096"}
+    store = {
+        name: {"Account": account, "Certificates": list(map(describe, issued)) or None}
+        for name, issued in resolvers.items()
+    }
+    return msgspec.json.format(msgspec.json.encode(store))

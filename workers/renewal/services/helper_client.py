@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from broker.common.clock import boottime_ms
+from broker.common.deploy import reader_process
 from broker.common.deploy.messages import DeployRequest, DeployResult
 from broker.common.errors import MalformedMessageError
 from broker.wire.json_files import decode_json
@@ -15,6 +16,8 @@ from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 START_MS = 60_000
 """How long systemd may take to start the helper, on a slow machine that is booting."""
+FETCH_MS = 2 * reader_process.TIMEOUT_MS
+"""How long it may take to read a source's certificate and key."""
 RESULT_BYTES_MAX = 65_536
 
 
@@ -36,7 +39,8 @@ def send(
             connection.shutdown(socket.SHUT_WR)
             # The helper may reload the running parts of a unit, start the failed ones, and then
             # run a command.
-            raw = _receive(connection, boottime_ms() + START_MS + 3 * reload_ms, waiter)
+            work_ms = FETCH_MS if request.fetch else 3 * reload_ms
+            raw = _receive(connection, boottime_ms() + START_MS + work_ms, waiter)
         return decode_json(raw, DeployResult)
     except (FileNotFoundError, ConnectionRefusedError, PermissionError) as error:
         problem = (
@@ -69,4 +73,14 @@ def _receive(connection: socket.socket, deadline_ms: int, waiter: HookProcessWai
             if not (chunk := connection.recv(RESULT_BYTES_MAX)):
                 break
             raw += chunk
+            if _has_left_reader_behind(raw):
+                break
     return raw
+
+
+def _has_left_reader_behind(raw: bytes) -> bool:
+    """Systemd keeps the connection open for as long as any process of the helper is left."""
+    try:
+        return decode_json(raw, DeployResult).is_stalled
+    except MalformedMessageError:
+        return False

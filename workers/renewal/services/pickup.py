@@ -3,11 +3,11 @@
 This polls the program's files, because its hooks may fail to run or not exist.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from typing_extensions import override
 
-from broker.common.clock import wall_clock_s
+from broker.common.clock import boottime_ms, wall_clock_s
 from broker.common.deploy import source_keys
 from broker.common.deploy.messages import DeployResult, Source
 from broker.common.deploy.service import ServiceStatus
@@ -28,6 +28,13 @@ NOTICE_S_MAX: Final = 21 * DAY_S
 """Many programs renew 30 days before the expiry, however long the certificate lasts."""
 
 
+class _Stall(NamedTuple):
+    """The result of a read that timed out, which stands in for the next ones."""
+
+    result: DeployResult
+    retry_at_ms: int
+
+
 class Pickup(Supplier):
     """Deploys each new pair of a source. A refusal is a fault once it has lasted for `grace_s`."""
 
@@ -43,13 +50,14 @@ class Pickup(Supplier):
         self._source, self._deployer, self._store = source, deployer, deployer.store
         self._hooks, self._grace_s = hooks, grace_s
         self.source_fault_at = status.source_fault_at
+        self._stall: _Stall | None = None
         self._fault: Fault | None = None
 
     @override
     def supply(self, issue: IssueCertificate, request: Request, fraction: float) -> None:
         versions = self._store.list_versions()
         stored = [version.fullchain.read_bytes() for version in versions]
-        result = self._hooks.fetch_source(tuple(map(source_keys.compute_id, stored)))
+        result = self._fetch(tuple(map(source_keys.compute_id, stored)), request)
         fullchain = result.fullchain.encode()
         self._note_refusal(result, is_awaited=request is not Request.NONE or not versions)
         if fullchain and [fullchain] != stored[-1:]:
@@ -74,6 +82,14 @@ class Pickup(Supplier):
     @override
     def find_fault(self) -> Fault | None:
         return self._fault
+
+    def _fetch(self, keep: tuple[str, ...], request: Request) -> DeployResult:
+        """Read the source, unless it has just stalled. The other services wait during a read."""
+        if self._stall and request is Request.NONE and boottime_ms() < self._stall.retry_at_ms:
+            return self._stall.result
+        result = self._hooks.fetch_source(keep)
+        self._stall = _Stall(result, boottime_ms() + POLL_S * 1000) if result.is_stalled else None
+        return result
 
     def _note_refusal(self, result: DeployResult, *, is_awaited: bool) -> None:
         """Until a refusal counts, an earlier fault stays, so that its alert does not end."""

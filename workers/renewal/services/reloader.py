@@ -135,6 +135,8 @@ class Reloader:
         config = self._config
         if config.helper:
             return helper_client.send(config.helper, request, config.hook_timeout_ms, self._waiter)
+        if request.fetch:
+            self._waiter.extend_heartbeat_deadline(helper_client.START_MS + helper_client.FETCH_MS)
         if (request.reload or request.observe) and (config.container or config.root_command):
             self._waiter.extend_heartbeat_deadline(helper_client.START_MS + config.hook_timeout_ms)
         return steps.run(config.destination, request, self._private)

@@ -119,7 +119,7 @@ def _describe_source(source: Source, store: CertificateStore) -> SourceReport:
             leaf = x509.load_pem_x509_certificate(live.cert.read_bytes())
             issuer = chain_check.format_issuer(leaf)
     shown = tuple(replace_unprintable(name[:TEXT_LENGTH_MAX]) for name in names)
-    return SourceReport(source.certificate, source.key, issuer, shown)
+    return SourceReport(source.certificate, source.key, issuer, shown, ca=source.ca)
 
 
 def _add_stored_certificates(

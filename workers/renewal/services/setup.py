@@ -6,8 +6,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from broker.common.deploy import source_files
+from broker.common.deploy.messages import Source
 from broker.common.deploy.service import SavedService, ServiceDescription, ServiceStatus
-from broker.common.host import system_roots
 from broker.common.host.addresses import is_local_address
 from broker.common.settings.probe_target import parse_tls_probe_target
 from workers.renewal import probe
@@ -50,7 +51,7 @@ def build_deployer(
     prober = probe.TLSPortProber(
         node.waiter,
         wait_ms=min(config.probe_wait_ms, probe.WAIT_MS),
-        probe_function=partial(_probe_public, revoked) if config.source else None,
+        probe_function=partial(_probe_public, config.source, revoked) if config.source else None,
         roots=node.roots,
         revoked_serials=revoked,
     )
@@ -78,10 +79,12 @@ def _open_store(
     return CertificateStore(directory, label, keep, key_type=config.key, is_service=True)
 
 
-def _probe_public(revoked: RevokedSerials, target: str, name: str) -> ServedCertificate:
-    """Probe as a client with this host's roots. The mesh's may be one, so its CRL applies too."""
+def _probe_public(
+    source: Source, revoked: RevokedSerials, target: str, name: str
+) -> ServedCertificate:
+    """Probe as a client with the source's roots. The mesh's may be one, so its CRL applies."""
     return probe.fetch_served_certificate(
-        target, name, system_roots.load(), revoked, is_public=True
+        target, name, source_files.load_roots(source), revoked, is_public=True
     )
 
 

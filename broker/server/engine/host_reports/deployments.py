@@ -83,7 +83,10 @@ def _shorten_source(source: SourceReport, limit: int) -> SourceReport:
     if limit == TEXT_LENGTH_LIMITS[-1]:  # only the fact that there is a source still fits
         return SourceReport(truncate(source.certificate, limit // 2))
     return SourceReport(
-        truncate(source.certificate, limit), issuer=truncate(source.issuer, limit), names=names
+        truncate(source.certificate, limit),
+        issuer=truncate(source.issuer, limit),
+        names=names,
+        ca=truncate(source.ca, limit),
     )
 
 

@@ -278,6 +278,8 @@ def _build_deployment(service: str, report: DeploymentReport | None) -> Replacem
         note = f"its options were not reported; add {source}--for, or --to and --reload"
         return _on_host("cert", "add", service, note=note)
     notes = ["first set up the program that renews these files"] if report.source else []
+    if report.source and report.source.ca:
+        notes.append("put the root's file where --from-ca names it")
     if any(map(_has_machine_address, report.probes)):
         notes.append("replace the address in --probe if it has changed")
     if setup.has_command:
@@ -309,7 +311,7 @@ def _describe_files(report: DeploymentReport, setup: ServiceSetup) -> ServiceDes
         group_readable=setup.group_readable,
         pkcs12=setup.pkcs12,
         dns_common_name=setup.dns_common_name,
-        source=source and Source(source.certificate, source.key, source.names),
+        source=source and Source(source.certificate, source.key, source.names, ca=source.ca),
     )
 
 

@@ -49,8 +49,8 @@ from broker.wire.guests import (
     "source",
     default="",
     metavar="PATH",
-    help="Deploy the certificate that certbot or another program keeps in this directory or "
-    "file, instead of one from the mesh's CA.",
+    help="Deploy the certificate that certbot, Traefik or another program keeps in this directory "
+    "or file, instead of one from the mesh's CA.",
 )
 @click.option(
     "--from-key",
@@ -58,6 +58,13 @@ from broker.wire.guests import (
     default="",
     metavar="FILE",
     help="Key of that certificate (default: the usual file beside it).",
+)
+@click.option(
+    "--from-ca",
+    "source_ca",
+    default="",
+    metavar="FILE",
+    help="Check that certificate against the roots in this file, instead of the system's.",
 )
 @click.option(
     "--for",

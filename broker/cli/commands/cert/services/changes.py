@@ -194,6 +194,7 @@ def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[st
         "--name": ", ".join(names),
         "--from": config.source.certificate if config.source else "",
         "--from-key": config.source.key if config.source else "",
+        "--from-ca": config.source.ca if config.source else "",
         "--to": config.place,
         "--user": config.user,
         "--group-readable": flag[config.group_readable],

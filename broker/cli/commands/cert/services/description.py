@@ -48,9 +48,8 @@ def set_options(entered: ServiceDescription, options: Mapping[str, Any]) -> Serv
             fields[f"{name}_ms"] = _check_wait(name, fields.pop(name))
     if "probe_interval" in fields:
         fields["probe_interval_ms"] = _check_interval(fields.pop("probe_interval"))
-    fields["source"] = _choose_source(
-        entered.source, fields.pop("source", ""), fields.pop("source_key", "")
-    )
+    files = _choose_source(entered.source, fields.pop("source", ""), fields.pop("source_key", ""))
+    fields["source"] = _choose_roots(files, entered.source, fields.pop("source_ca", None))
     units = _check_units(reload, restart)
     return replace(entered.with_units(units, restart=any(restart)), **fields)
 
@@ -61,6 +60,17 @@ def _choose_source(saved: Source | None, path: str, key: str) -> Source | None:
     if path:
         return Source(path, key)
     return Source(saved.certificate, key) if saved and key else saved
+
+
+def _choose_roots(files: Source | None, saved: Source | None, ca: str | None) -> Source | None:
+    """Add --from-ca to a source. Without that option, the saved roots stay."""
+    if files is None:
+        if ca:
+            raise click.UsageError("--from-ca requires --from PATH")
+        return None
+    if ca is not None:
+        return Source(files.certificate, files.key, ca=ca)
+    return replace(files, ca=saved.ca, roots=saved.roots) if saved else files
 
 
 def _check_wait(name: str, wait: Duration | None) -> int:

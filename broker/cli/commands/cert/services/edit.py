@@ -35,6 +35,7 @@ from broker.common.deploy.sites import read_sites
 from broker.common.errors import ConflictError, ForbiddenError, NotFoundError
 
 _UNSET: dict[str, tuple[str, object]] = {
+    "from-ca": ("source_ca", ""),
     "to": ("place", ""),
     "user": ("user", ""),
     "group-readable": ("group_readable", False),
@@ -109,7 +110,7 @@ def edit(
     else:
         config, container = _change_node_fields(previous, given), None
     change = description.build_change(names, removed, reset_crl_test, share=share)
-    if previous.source and (renames_source or given.keys() & {"source", "source_key"}):
+    if previous.source and (renames_source or given.keys() & {"source", "source_key", "source_ca"}):
         config = source.choose_names(config, change.names, change.removed, previous.source.names)
         change = change._replace(names=(), removed=())
     if service.read_status().wants_names:

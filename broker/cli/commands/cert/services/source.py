@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from broker.cli.context import CLIContext
 from broker.cli.node.privileges import run_as_root_if_started_as_root
 from broker.cli.user_files import expand_user_path
-from broker.common.deploy.messages import Source
+from broker.common.deploy import reader_process
 from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import ConflictError, FileRejectedError
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list
@@ -22,6 +22,8 @@ CA_OPTIONS = frozenset({"--share", "--use", "--key", "--dns-common-name"})
 """What only a certificate from the mesh's CA can follow."""
 _CHAIN_FILES = ("fullchain.pem", "fullchain.cer")
 """The names that certbot and acme.sh use. Caddy and lego name the file after the site."""
+_TRAEFIK_FILE = "acme.json"
+_ROOTS_BYTES_MAX = 16_384
 
 
 def require_no_ca_options(given: set[str]) -> None:
@@ -68,35 +70,46 @@ def require_upgraded_key_holders(ctx: CLIContext) -> None:
 
 
 def fill_in(entered: ServiceDescription) -> ServiceDescription:
-    """Complete an entered source with its two files, and the names that they have now."""
-    if entered.source is None or entered.source.names:
+    """Complete an entered source with its two files and its roots. `choose_names` checks it."""
+    source = entered.source
+    if source is None or source.names:
         return entered
-    from broker.common.deploy import source as reader  # noqa: PLC0415 (slow import)
-
-    path, key = _make_absolute(entered.source.certificate), entered.source.key
+    path = _make_absolute(source.certificate)
     with run_as_root_if_started_as_root() as is_root:
-        _require_renewed(path)
-        certificate = _find_certificate(path) if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
-        _require_visible(certificate, is_root=is_root)
-        key_file = _make_absolute(key) if key else _find_key(certificate)
-        _require_renewed(key_file)
-        source = Source(str(certificate), str(key_file))
-        return replace(entered, source=replace(source, names=reader.read(source).names))
+        if source.ca and not source.roots:
+            ca = str(_make_absolute(source.ca))
+            source = replace(source, ca=ca, roots=_read_roots(ca))
+        found = reader_process.call(path, lambda: _locate_certificate(path, is_root=is_root), str)
+        certificate = _make_absolute(found)
+        key = _locate_key(certificate, _make_absolute(source.key) if source.key else None)
+    return replace(entered, source=replace(source, certificate=str(certificate), key=str(key)))
 
 
 def choose_names(
     config: ServiceDescription, added: Sequence[str], removed: Sequence[str], kept: Sequence[str]
 ) -> ServiceDescription:
     """Give the service the `kept` and `added` names, or else all those of its certificate."""
-    from broker.common.deploy import source as reader  # noqa: PLC0415 (slow import)
+    from broker.cli.commands.cert.services import source_bundle  # noqa: PLC0415 (slow import)
+    from broker.common.deploy import source as reader  # noqa: PLC0415
+    from broker.common.deploy import source_files  # noqa: PLC0415
 
     assert config.source is not None
+    wanted = tuple(name for name in (*kept, *added) if name not in removed)
+    source = replace(config.source, names=wanted or tuple(kept))
     with run_as_root_if_started_as_root():
-        offered = reader.read(replace(config.source, names=())).names
+        certificate = source_files.read_certificate(source)
+        source_bundle.require_whole_chain(source, certificate)
+        offered = reader.read(source).names
+    if certificate.stored_key and added and reader.list_uncovered(wanted, offered):
+        raise ConflictError(
+            f"no one certificate in {source.certificate} has {abbreviate_list(wanted)}",
+            hint="add a service for each certificate, or have Traefik get one with all these names",
+        )
     hint = f"choose from {abbreviate_list(offered)}"
-    if missing := [name for name in added if not reader.is_covered(name, offered)]:
+    if missing := reader.list_uncovered(tuple(added), offered):
         raise ConflictError(f"{config.source.certificate} lacks {missing[0]}", hint=hint)
-    chosen = [name for name in (*kept, *added) if reader.is_covered(name, offered)] or offered
+    lacking = reader.list_uncovered(tuple(kept), offered)
+    chosen = [name for name in (*kept, *added) if name not in lacking] or offered
     names = tuple(dict.fromkeys(name for name in chosen if name not in removed))
     if not names:
         raise ConflictError(f"{config.label} would have no name left", hint=hint)
@@ -109,12 +122,57 @@ def require_separate_place(config: ServiceDescription) -> None:
         return
     with run_as_root_if_started_as_root():
         files = (config.source.certificate, config.source.key)
-        paths = (*files, *map(os.path.realpath, files))
-        if os.path.realpath(config.place) in {os.path.realpath(Path(p).parent) for p in paths}:
+        used = reader_process.call(files[0], lambda: _list_real_directories(files), set[str])
+        if os.path.realpath(config.place) in used:
             raise ConflictError(
                 f"{config.place} has the files of --from, which the copies must not replace",
                 hint="give another directory with --to",
             )
+
+
+def _list_real_directories(files: Sequence[str]) -> set[str]:
+    paths = (*files, *map(os.path.realpath, files))
+    return {os.path.realpath(Path(path).parent) for path in paths}
+
+
+def _read_roots(path: str) -> tuple[bytes, ...]:
+    from broker.common.deploy import source_files  # noqa: PLC0415 (slow import)
+
+    roots = source_files.parse(source_files.read_bytes(path), path).chain()
+    if sum(map(len, roots)) > _ROOTS_BYTES_MAX:
+        raise FileRejectedError(
+            f"{path} has over {_ROOTS_BYTES_MAX >> 10} KiB of certificates",
+            hint="give --from-ca a file with only the roots of this certificate's CA",
+        )
+    return roots
+
+
+def _locate_certificate(path: Path, *, is_root: bool) -> str:
+    _require_renewed(path)
+    certificate = _find_certificate(path) if os.path.isdir(path) else path  # noqa: PTH112 (never raises)
+    _require_visible(certificate, is_root=is_root)
+    return str(certificate)
+
+
+def _locate_key(certificate: Path, given: Path | None) -> Path:
+    """Return the key's file. A fault of the certificate's own file is reported first."""
+    from broker.common.deploy import source_files, traefik_store  # noqa: PLC0415 (slow import)
+
+    content = source_files.read_bytes(str(certificate))
+    if traefik_store.is_store(content, str(certificate)):
+        if given not in {None, certificate}:
+            raise click.UsageError(f"{certificate} has its own keys; omit --from-key")
+        return certificate
+    contents = source_files.parse(content, str(certificate))
+    contents.chain()
+    has_own_key = bool(contents.keys) or contents.has_encrypted_key
+
+    def find() -> str:
+        key = given or _find_key(certificate, has_own_key=has_own_key)
+        _require_renewed(key)
+        return str(key)
+
+    return Path(reader_process.call(given or certificate, find, str))
 
 
 def _make_absolute(text: str) -> Path:
@@ -128,7 +186,7 @@ def _make_absolute(text: str) -> Path:
 
 def _require_visible(path: Path, *, is_root: bool) -> None:
     try:
-        path.stat()
+        path.lstat()
     except OSError as error:
         needs_root = isinstance(error, PermissionError) and not is_root
         raise FileRejectedError(
@@ -155,7 +213,9 @@ def _find_certificate(directory: Path) -> Path:
             return directory / name
     found = sorted(f for f in directory.glob("*.crt") if not f.name.endswith(".issuer.crt"))
     if len(found) == 1:
-        return _make_absolute(str(found[0]))
+        return found[0]
+    if not found and os.path.lexists(directory / _TRAEFIK_FILE):
+        return directory / _TRAEFIK_FILE
     choices = found or sorted(f.parent for n in _CHAIN_FILES for f in directory.glob(f"*/{n}"))
     raise FileRejectedError(
         f"{directory} has {'several certificates' if choices else 'no fullchain.pem or .crt file'}",
@@ -165,12 +225,10 @@ def _find_certificate(directory: Path) -> Path:
     )
 
 
-def _find_key(certificate: Path) -> Path:
-    from broker.common.deploy.source import has_key  # noqa: PLC0415 (slow import)
-
+def _find_key(certificate: Path, *, has_own_key: bool) -> Path:
     if key := next(filter(os.path.lexists, _iter_key_files(certificate)), None):
         return key
-    if has_key(str(certificate)):
+    if has_own_key:
         return certificate
     raise FileRejectedError(
         f"cannot find the key of {certificate}", hint="give its file with --from-key"

@@ -1,0 +1,87 @@
+"""Read and parse the files of a source. `source` decides whether to accept what they have.
+
+Each function raises `FileRejectedError`, which quotes nothing from a key, and gives up on a mount
+that does not answer.
+"""
+
+import os
+import shlex
+from pathlib import Path
+
+from broker.common.certfiles import loader
+from broker.common.certfiles.contents import PasswordNeededError, PKIFileContents
+from broker.common.certfiles.x509_fields import PARSE_ERRORS
+from broker.common.clock import wall_clock_s
+from broker.common.deploy import reader_process, traefik_store
+from broker.common.deploy.messages import Source
+from broker.common.deploy.source_certificate import SourceCertificate
+from broker.common.deploy.source_faults import SourceRefusedError
+from broker.common.errors import FileRejectedError
+from broker.common.host import system_roots
+from broker.common.runtime import unsafe_dirs
+
+
+def load_roots(source: Source) -> tuple[bytes, ...]:
+    """Return the DER roots that the source's certificate must lead to, in a file or on a port."""
+    return source.roots or system_roots.load()
+
+
+def read_certificate(source: Source) -> SourceCertificate:
+    """Return the source's certificate. If its file has several sites, its names choose one."""
+    path = source.certificate
+    content = read_bytes(path)
+    if traefik_store.is_store(content, path):
+        return traefik_store.choose(content, path, source.names, load_roots(source), wall_clock_s())
+    try:
+        return SourceCertificate.from_chain(parse(content, path).chain())
+    except PARSE_ERRORS:
+        raise FileRejectedError(f"{path} is damaged") from None
+
+
+def read_key(source: Source, certificate: SourceCertificate) -> bytes:
+    """Return the certificate's key as PKCS #8 in DER."""
+    try:
+        return parse(certificate.stored_key or read_bytes(source.key), source.key).key()
+    except PasswordNeededError:
+        raise FileRejectedError(
+            f"the key in {source.key} is encrypted",
+            hint="have its program save it without a password",
+        ) from None
+
+
+def read_bytes(path: str) -> bytes:
+    return reader_process.call(path, lambda: _read(path), bytes)
+
+
+def parse(content: bytes, path: str) -> PKIFileContents:
+    try:
+        contents = loader.load_pki_file(content, path)
+    except PARSE_ERRORS:
+        raise FileRejectedError(f"{path} is damaged") from None
+    if contents.is_encrypted:
+        converted = shlex.quote(f"{path}.pem")
+        raise FileRejectedError(
+            f"{path} is a PKCS #12 file with a password",
+            hint=f"use --from {converted}, and write that file now and after each renewal (an old "
+            "export also needs -legacy) with: "
+            f"(umask 077; openssl pkcs12 -in {shlex.quote(path)} -nodes -out {converted})",
+        )
+    return contents
+
+
+def _read(path: str) -> bytes:
+    try:
+        return unsafe_dirs.read_file_through_symlinks(Path(path), traefik_store.FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise _explain(path, error) from None
+
+
+def _explain(path: str, error: OSError) -> FileRejectedError:
+    detail = f"cannot read {path}: {error.strerror or error}"
+    if isinstance(error, FileNotFoundError) and os.path.islink(path):  # noqa: PTH114 (never raises)
+        hint = (
+            "it is a symlink whose target is not on this host; if a container made it, give the "
+            "host's path of the target"
+        )
+        return SourceRefusedError("missing", detail, hint=hint)
+    return FileRejectedError(detail)
