@@ -52,14 +52,21 @@ class SourceFault(Body, frozen=True):
         return "; ".join(filter(None, (self.reason, remedy)))
 
 
-class SourceReport(Body, frozen=True):
-    """The files that another program renews, their issuer, and the names of the service."""
+class SourceReport(Body, frozen=True, omit_defaults=True):
+    """The files that another program renews, their issuer, and the names of the service.
+
+    `fault` is also in the report's detail, as text. `chain` identifies the deployed certificate
+    with its intermediates. `gained` are names that it did not have when the operator chose.
+    """
 
     certificate: ids.Text
     key: ids.Text = ""
     issuer: ids.Text = ""
     names: Annotated[tuple[ids.Text, ...], Meta(max_length=SOURCE_NAMES_MAX)] = ()
     ca: ids.Text = ""
+    fault: SourceFault | None = None
+    chain: ids.Hex = ""
+    gained: Annotated[tuple[ids.Text, ...], Meta(max_length=SOURCE_NAMES_MAX)] = ()
 
 
 class SiteReport(Body, frozen=True):
@@ -133,6 +140,15 @@ class DeploymentReport(Body, frozen=True):
     def needs_ca_at(self) -> ids.UnixSeconds | None:
         """When the service stops working if there is no CA, or None if it does not."""
         return None if self.source else self.not_after
+
+    @property
+    def chain(self) -> str:
+        """Tells apart two chains of one certificate from a source. Otherwise it is empty."""
+        return self.source.chain if self.source else ""
+
+    def differs_from(self, serial: str, chain: str) -> bool:
+        """Return whether the certificate or, if both are known, its chain is another one."""
+        return self.serial != serial or ("" not in {chain, self.chain} and self.chain != chain)
 
     @property
     def has_source_fault(self) -> bool:

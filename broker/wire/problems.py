@@ -460,7 +460,7 @@ class ProblemCode(StrEnum):
     SERVICE_REVOKED = "service.revoked"
     """A service uses a revoked certificate."""
     SERVICE_SOURCE = "service.source"
-    """The files that another program renews for a service are overdue, or were refused."""
+    """The files that another program renews for a service are refused, overdue or lack a name."""
     SERVICE_STALE = "service.stale"
     """A service does not serve its new certificate."""
     SERVICE_WAITING = "service.waiting"

@@ -42,6 +42,8 @@ RUNS_KEPT = 500
 DETAIL_LENGTH_MAX = 1024
 LINE_LENGTH_MAX = 200
 EXITED = "exited with status"
+PREVIOUS_CHAIN = "the previous chain"
+"""The `problem` of a port that has the right certificate, with intermediates that were replaced."""
 STILL_SERVES = "still serves serial"
 
 
@@ -63,6 +65,7 @@ class ServedCertificate(msgspec.Struct, frozen=True):
         key_type: `RSA` or `ECDSA` if only clients that insist on this key type get it.
         issuer: The issuer's name.
         others: The other certificates of the same target.
+        chain: Identifies the certificate with the intermediates that came with it.
     """
 
     serial: str = ""
@@ -74,6 +77,7 @@ class ServedCertificate(msgspec.Struct, frozen=True):
     key_type: str = ""
     issuer: str = ""
     others: tuple["ServedCertificate", ...] = ()
+    chain: str = ""
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
@@ -264,6 +268,8 @@ def describe_served_certificate_mismatch(probe: ProbeResult) -> str:
         return f"{target} serves an unrelated certificate{audience}: {probe.foreign_identity}"
     if not probe.problem:
         return f"{target} {STILL_SERVES} {serial}{audience}"
+    if probe.problem == PREVIOUS_CHAIN:
+        return f"{target} still serves {PREVIOUS_CHAIN}{audience}"
     if probe.served_serial == probe.expected_serial:
         return f"{target} serves the certificate{audience}, but clients reject it: {probe.problem}"
     return (

@@ -23,6 +23,7 @@ from broker.wire.work import PresentedChain
 from workers.renewal import port_budget
 from workers.renewal.hook import HookProcessWaiter
 from workers.renewal.outcomes import ProbeResult, ServedCertificate, judge_served_certificates
+from workers.shared.certificates.keyless_store import compute_chain_id
 from workers.shared.peers.threaded_calls import WorkerShuttingDownError
 
 TIMEOUT_S: Final = 3.0
@@ -193,7 +194,11 @@ def _verify(
     leaf = load_third_party_certificate(certificates[0])
     serial, issuer = format(leaf.serial_number, "x"), chain_check.format_name(leaf.issuer)
     served = ServedCertificate(
-        serial, address=chain.address, key_type=chain.key_type, issuer=issuer
+        serial,
+        address=chain.address,
+        key_type=chain.key_type,
+        issuer=issuer,
+        chain=compute_chain_id(certificates),
     )
     if name and {name, f"*.{name.partition('.')[2]}"}.isdisjoint(get_sans(leaf)):
         subject = chain_check.format_name(leaf.subject)

@@ -17,6 +17,7 @@ from broker.cli.context import CLIContext
 from broker.cli.node.supervisor import SupervisedProgram, Supervisor
 from broker.cli.settings_backup import load_valid_part_of_settings
 from broker.common.clock import wall_clock_s
+from broker.common.deploy.service import ServiceDescription
 from broker.common.errors import MeshError, SettingsError, UnavailableError
 from broker.common.runtime.paths import Paths, resolve_node_paths
 from broker.common.settings.loading import load_settings
@@ -31,10 +32,18 @@ R = TypeVar("R", bound=msgspec.Struct)
 
 
 class DoctorContext:
-    """The settings, files and live state of the node under inspection, each read once."""
+    """The settings, files and live state of the node under inspection, each read once.
 
-    def __init__(self, ctx: CLIContext) -> None:
+    Args:
+        find_source_use: Describes where a service's server reads its source, or returns "". The
+            commands supply it, because they have the presets that know each server's configuration.
+    """
+
+    def __init__(
+        self, ctx: CLIContext, find_source_use: Callable[[ServiceDescription], str] = lambda _: ""
+    ) -> None:
         self.cli = ctx
+        self.find_source_use = find_source_use
         self.now = wall_clock_s()
         self.settled_checks: set[str] = set()
         """The checks that were skipped or have reported a problem."""

@@ -48,6 +48,7 @@ CHECKS: Mapping[str, Callable[[DoctorContext], Iterator[Finding]]] = MappingProx
         "survival": ca_outage_tolerance.check_outage_tolerance,
         "served": services.check_served_certificates,
         "deployments": services.check_deployments,
+        "sources": services.check_sources,
         "names": names.check_service_names,
         "units": services.check_units,
         "containers": services.check_containers,

@@ -114,6 +114,15 @@ def check_deployments(node: DoctorContext) -> Iterator[Finding]:
             yield Finding("deployments", "ok", f"{entry.name} is {entry.state}")
 
 
+def check_sources(node: DoctorContext) -> Iterator[Finding]:
+    """Warn about a server that reads a source again, as after `certbot --nginx`."""
+    for config in _read_configs(node):
+        if detail := node.find_source_use(config):
+            edit = node.format_command(f"cert edit {config.label}")
+            hint = f"make it read the files in {config.place}; for the settings, run: {edit}"
+            yield Finding("sources", "warn", detail, hint)
+
+
 def check_units(node: DoctorContext) -> Iterator[Finding]:
     """Warn about each unit that `--reload` restarts. A stopped unit may be stopped on purpose."""
     for config in _read_configs(node):

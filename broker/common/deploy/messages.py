@@ -20,6 +20,7 @@ class Source(msgspec.Struct, frozen=True):
     As entered, `certificate` may be a directory, `key` may be empty, and there are no `names`.
     `roots` replace the system's. They are the DER certificates that `ca` had when it was given,
     because the node, which probes with them, may be unable to read that file.
+    `unused` are the certificate's other names at the time when the operator chose.
     """
 
     certificate: str
@@ -27,10 +28,18 @@ class Source(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
     ca: str = ""
     roots: tuple[bytes, ...] = ()
+    unused: tuple[str, ...] = ()
 
     @property
     def options(self) -> tuple[str, ...]:
         return ("--from", self.certificate, *(("--from-key", self.key) if self.key else ()))
+
+
+class MovedSource(msgspec.Struct, frozen=True):
+    """Other files of the same program that have a pair for the same names, and its expiry."""
+
+    source: Source
+    not_after: int
 
 
 class Destination(msgspec.Struct, frozen=True):
@@ -135,6 +144,7 @@ class DeployResult(msgspec.Struct, frozen=True):
         successor: The container that runs in place of the missing one, if one was sought.
         fullchain: The answer to `fetch`, in PEM. A pair that is refused fails at the step `issue`.
         fault: Why `fetch` has refused the pair. `detail` is its text.
+        moved: With `fetch`, where the program may renew now, if the source is overdue or gone.
     """
 
     step: DeploymentStep = ""
@@ -149,6 +159,7 @@ class DeployResult(msgspec.Struct, frozen=True):
     successor: str = ""
     fullchain: str = ""
     fault: SourceFault | None = None
+    moved: MovedSource | None = None
 
     @property
     def is_stalled(self) -> bool:

@@ -191,6 +191,7 @@ class CommandRequest(msgspec.Struct, frozen=True):
         reset_crl_test: The sites, as PORT or NAME:PORT, that no longer have to refuse revoked
             clients.
         changed_at: When an operator last ran `cert add`, or 0 if that is not known.
+        takes_source: The operator has given --from, and so wants its pair even if that is older.
     """
 
     request_id: Text = ""
@@ -199,6 +200,7 @@ class CommandRequest(msgspec.Struct, frozen=True):
     names_only: bool = False
     reset_crl_test: tuple[Text, ...] = ()
     changed_at: Count = 0
+    takes_source: bool = False
 
 
 class SavedService(NamedTuple):
@@ -226,7 +228,7 @@ class SavedService(NamedTuple):
         fields = msgspec.to_builtins(self.config) | msgspec.to_builtins(self.request)
         if self.config.source:
             return msgspec.json.encode([[fields]] if self.config.source.roots else [fields])
-        del fields["source"]
+        del fields["source"], fields["takes_source"]
         return msgspec.json.encode(fields)
 
 

@@ -1,7 +1,8 @@
 """Read and check the certificate and key that another program on this host renews.
 
-A pair is accepted only if the key matches, the recorded names are covered, and the chain is valid
-under the service's roots. That excludes half-written files and staging certificates.
+A pair is accepted only if the key matches, and the chain is valid under the service's roots. That
+excludes half-written files and staging certificates. The renewal worker then compares it with the
+deployed pair.
 """
 
 from typing import NamedTuple
@@ -19,6 +20,7 @@ from broker.common.clock import wall_clock_s
 from broker.common.deploy import source_files
 from broker.common.deploy.messages import Source
 from broker.common.deploy.source_certificate import is_covered
+from broker.common.deploy.source_faults import RENEW_ADVICE, SourceRefusedError
 from broker.common.errors import FileRejectedError
 
 CHAIN_BYTES_MAX = 32_768
@@ -29,6 +31,8 @@ _CHAIN_HINTS = {
     "for a private root, give its file with --from-ca",
     "unknown_issuer": "use the file with the whole chain, from a CA that is not a staging server; "
     "for a private root, give its file with --from-ca",
+    "wrong_intermediate": "put the certificate's own intermediates in the file",
+    "validity": f"check this host's clock; if that is right, {RENEW_ADVICE}",
 }
 
 
@@ -38,6 +42,8 @@ class Pair(NamedTuple):
     key: bytes
     fullchain: bytes
     names: tuple[str, ...]
+    not_before: int
+    not_after: int
 
 
 def read(source: Source) -> Pair:
@@ -56,9 +62,17 @@ def read(source: Source) -> Pair:
     names = offered.names
     key = load_der_private_key(source_files.read_key(source, offered), None)
     if key.public_key() != certificates[0].public_key():
-        raise FileRejectedError(f"the key in {source.key} does not match {source.certificate}")
+        raise SourceRefusedError(
+            "key_mismatch",
+            f"the key in {source.key} does not match {source.certificate}",
+            hint="put the certificate's own key in that file, or have both files written again",
+        )
     return Pair(
-        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), fullchain, names
+        key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
+        fullchain,
+        names,
+        int(certificates[0].not_valid_before_utc.timestamp()),
+        int(certificates[0].not_valid_after_utc.timestamp()),
     )
 
 
@@ -70,10 +84,16 @@ def _require_trusted(source: Source, chain: tuple[bytes, ...]) -> None:
             hint="install the package ca-certificates",
         )
     if problem := chain_check.find_chain_problem(chain, roots, wall_clock_s()):
-        raise FileRejectedError(
+        raise SourceRefusedError(
+            "expired" if problem.kind == "validity" else "untrusted",
             f"clients would reject {path}, because {problem.detail}",
-            hint=_CHAIN_HINTS.get(problem.kind, ""),
+            hint=_CHAIN_HINTS.get(problem.kind, "get a certificate that clients accept"),
         )
+
+
+def list_covered(wanted: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:
+    lowered = tuple(map(str.lower, names))
+    return tuple(name for name in wanted if is_covered(name, lowered))
 
 
 def list_uncovered(wanted: tuple[str, ...], names: tuple[str, ...]) -> list[str]:

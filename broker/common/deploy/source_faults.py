@@ -7,10 +7,17 @@ Code that reads a source raises `FileRejectedError`, whose hint becomes the reme
 import shlex
 from typing import Literal
 
-from broker.common.deploy.messages import DeployResult, Source
+from broker.common.deploy.messages import DeployResult, MovedSource, Source
+from broker.common.display.formatting import format_rfc3339
 from broker.common.errors import FileRejectedError
 from broker.common.text import TEXT_LENGTH_MAX, abbreviate_list, replace_unprintable, truncate
+from broker.common.units import DAY_S, compute_overdue_notice_s
 from broker.wire.deployments import SourceFault
+
+NOTICE_S_MAX = 21 * DAY_S
+"""Many programs renew 30 days before the expiry, however long the certificate lasts."""
+SHORT_LIFETIME_S = 10 * DAY_S
+RENEW_ADVICE = "look in that program's log, and have it renew the certificate"
 
 Cause = Literal[
     "unreadable",
@@ -51,6 +58,25 @@ def describe_missing_names(label: str, source: Source, names: list[str]) -> Sour
     reason = f"{source.certificate} lacks {abbreviate_list(names)}"
     advice = "get a certificate with every name, or if that is intended"
     return build("names_missing", reason, advice, format_edit(label, source))
+
+
+def compute_overdue_time(not_before: int, not_after: int) -> int:
+    """Allow for a CA that schedules renewals late (RFC 9773), unless that leaves only hours."""
+    lifetime_s = not_after - not_before
+    if lifetime_s < SHORT_LIFETIME_S:
+        return not_after - compute_overdue_notice_s(lifetime_s)
+    return not_after - min(NOTICE_S_MAX, lifetime_s // 8)
+
+
+def describe_overdue(source: Source, not_after: int) -> SourceFault:
+    day = format_rfc3339(not_after)[:10]
+    reason = f"{source.certificate} expires on {day}, and its program should have renewed it by now"
+    return build("overdue", reason, RENEW_ADVICE)
+
+
+def describe_move(label: str, source: Source, moved: MovedSource) -> SourceFault:
+    reason = f"its program now renews {moved.source.certificate} instead of {source.certificate}"
+    return build("moved", reason, "to follow it", format_edit(label, moved.source))
 
 
 def format_edit(label: str, source: Source) -> str:

@@ -5,7 +5,9 @@ that does not answer.
 """
 
 import os
+import pwd
 import shlex
+from functools import partial
 from pathlib import Path
 
 from broker.common.certfiles import loader
@@ -53,6 +55,12 @@ def read_bytes(path: str) -> bytes:
     return reader_process.call(path, lambda: _read(path), bytes)
 
 
+def require_readable_after_renewal(source: Source) -> None:
+    """Refuse links that work now, but would not once root has written the next pair."""
+    for path in (source.certificate, source.key):
+        reader_process.call(path, partial(_check_links, path), type(None))
+
+
 def parse(content: bytes, path: str) -> PKIFileContents:
     try:
         contents = loader.load_pki_file(content, path)
@@ -76,7 +84,16 @@ def _read(path: str) -> bytes:
         raise _explain(path, error) from None
 
 
+def _check_links(path: str) -> None:
+    try:
+        unsafe_dirs.check_links_for_next_file(Path(path))
+    except unsafe_dirs.ForeignLinkError as error:
+        raise _explain_link(f"cannot read {path} after a renewal", error) from None
+
+
 def _explain(path: str, error: OSError) -> FileRejectedError:
+    if isinstance(error, unsafe_dirs.ForeignLinkError):
+        return _explain_link(f"cannot read {path}", error)
     detail = f"cannot read {path}: {error.strerror or error}"
     if isinstance(error, FileNotFoundError) and os.path.islink(path):  # noqa: PTH114 (never raises)
         hint = (
@@ -84,4 +101,29 @@ def _explain(path: str, error: OSError) -> FileRejectedError:
             "host's path of the target"
         )
         return SourceRefusedError("missing", detail, hint=hint)
-    return FileRejectedError(detail)
+    if isinstance(error, FileNotFoundError):
+        hint = "restore the file, or mount its file system; if it has moved, use cert edit --from"
+        return SourceRefusedError("missing", detail, hint=hint)
+    return FileRejectedError(detail, hint="check the file's type, its permissions and its mount")
+
+
+def _explain_link(failure: str, error: unsafe_dirs.ForeignLinkError) -> SourceRefusedError:
+    directory = shlex.quote(str(error.file.parent))
+    users = " and ".join(map(_get_user_name, sorted(error.linkers)))
+    if not users:
+        cause = f"{error.file} has several hard links, and may be another user's link"
+        hint = "replace that file with a copy of itself, if it is the right one"
+    elif len(error.linkers) > 1:
+        cause = f"it leads through links of several users, {users}"
+        hint = f"give the links, their directories and {directory} to one user, with chown -h"
+    else:
+        cause = f"another user's link leads to {directory}, which does not belong to {users}"
+        hint = f"if {users} may have every key in it, run sudo chown {users} {directory}"
+    return SourceRefusedError("unsafe_link", f"{failure}: {cause}", hint=hint)
+
+
+def _get_user_name(uid: int) -> str:
+    try:
+        return shlex.quote(pwd.getpwuid(uid).pw_name)
+    except KeyError:
+        return str(uid)

@@ -8,6 +8,9 @@ import hashlib
 from collections.abc import Mapping
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from broker.common.clock import wall_clock_s
 from broker.common.deploy import source_faults
 from broker.common.deploy.messages import DeployRequest, DeployResult, Source
 from broker.common.errors import FileRejectedError
@@ -23,7 +26,8 @@ def compute_id(fullchain: bytes) -> str:
 
 def fetch(source: Source | None, request: DeployRequest, directory: Path) -> DeployResult:
     """Keep the source's current key, and return its certificates or why the pair is refused."""
-    from broker.common.deploy.source import list_uncovered, read  # noqa: PLC0415 (a third of the helper's start time)
+    from broker.common.deploy import source_moves  # noqa: PLC0415 (a third of the helper's start time)
+    from broker.common.deploy.source import list_covered, read  # noqa: PLC0415
 
     if source is None:
         reason = "root has recorded no --from for this service"
@@ -33,9 +37,11 @@ def fetch(source: Source | None, request: DeployRequest, directory: Path) -> Dep
     try:
         pair = read(source)
     except FileRejectedError as error:
-        return source_faults.refuse(source_faults.describe_error(error))
-    if missing := list_uncovered(source.names, pair.names):
-        fault = source_faults.describe_missing_names(request.label, source, missing)
+        fault = source_faults.describe_error(error)
+        moved = source_moves.find(source) if fault.cause in {"missing", "expired"} else None
+        return replace(source_faults.refuse(fault), moved=moved)
+    if source.names and not list_covered(source.names, pair.names):
+        fault = source_faults.describe_missing_names(request.label, source, list(source.names))
         return source_faults.refuse(fault)
     current = directory / compute_id(pair.fullchain)
     try:
@@ -47,7 +53,11 @@ def fetch(source: Source | None, request: DeployRequest, directory: Path) -> Dep
                 file.unlink()
     except OSError as error:
         return DeployResult("copy", f"cannot keep the key in {directory}: {error.strerror}")
-    return DeployResult(fullchain=pair.fullchain.decode())
+    is_overdue = wall_clock_s() >= source_faults.compute_overdue_time(
+        pair.not_before, pair.not_after
+    )
+    moved = source_moves.find(source) if is_overdue else None
+    return DeployResult(fullchain=pair.fullchain.decode(), moved=moved)
 
 
 def add_key_files(files: Mapping[str, bytes], directory: Path) -> dict[str, bytes]:

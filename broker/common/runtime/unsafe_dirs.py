@@ -59,22 +59,61 @@ def open_directory_safely(path: Path) -> int:
         return os.open(".", os.O_RDONLY | os.O_DIRECTORY, dir_fd=descriptor)
 
 
+class ForeignLinkError(PermissionError):
+    """A user may have linked a path to a file that is someone else's.
+
+    Attributes:
+        file: Where the path leads.
+        linkers: The users who control a symlink on the way. None of them, for a hard link.
+    """
+
+    def __init__(self, file: Path, linkers: set[int]) -> None:
+        super().__init__("another user's link leads to a file that is not that user's")
+        self.file = file
+        self.linkers = linkers
+
+
 def read_file_through_symlinks(path: Path, size_bytes: int) -> bytes:
     """Read the start of a regular file. Another user's links may lead only to that user's files.
 
+    A file in the user's own directory counts as such, because the user could rename it to `path`.
+
     Raises:
-        PermissionError: A user may have linked the path to a file that is someone else's.
+        ForeignLinkError: A user may have linked the path to a file that is someone else's.
         OSError: The file cannot be read.
     """
     with _walk(path, follows_other_users=True) as (steps, descriptor):
         file = steps[-1]
-        linkers = {uid for step in steps if step.is_symlink for uid in step.other_users}
-        if linkers - {file.status.st_uid} or file.may_be_foreign_hard_link:
-            raise PermissionError("another user's link leads to a file that is not that user's")
+        linkers = _list_linkers(steps)
+        if file.may_be_foreign_hard_link:
+            raise ForeignLinkError(_get_path(descriptor), set())
+        if not (linkers <= {file.status.st_uid} or linkers <= {file.directory.st_uid}):
+            raise ForeignLinkError(_get_path(descriptor), linkers)
         if not stat.S_ISREG(file.status.st_mode):
             raise OSError("it is not a regular file")
         with Path(f"/proc/self/fd/{descriptor}").open("rb") as opened:
             return opened.read(size_bytes)
+
+
+def check_links_for_next_file(path: Path) -> None:
+    """Raise `ForeignLinkError` if the path would be refused once root has replaced its file.
+
+    Only root can add files to a directory of its own that others cannot write to.
+    """
+    with _walk(path, follows_other_users=True) as (steps, descriptor):
+        directory = steps[-1].directory
+        is_shared = bool(directory.st_mode & (stat.S_IWGRP | stat.S_IWOTH))
+        linkers = _list_linkers(steps)
+        if linkers and directory.st_uid == ROOT_UID and not is_shared:
+            raise ForeignLinkError(_get_path(descriptor), linkers)
+
+
+def _list_linkers(steps: "list[_Step]") -> set[int]:
+    return {uid for step in steps if step.is_symlink for uid in step.other_users}
+
+
+def _get_path(descriptor: int) -> Path:
+    return Path(f"/proc/self/fd/{descriptor}").readlink()
 
 
 class _Step(NamedTuple):

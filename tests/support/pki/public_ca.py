@@ -59,8 +59,8 @@ class PublicCA:
         monkeypatch.setenv("SSL_CERT_FILE", str(directory / "roots.pem"))
         return self
 
-    def issue(self, *names: str, lifetime_s: int = 90 * DAY_S, key=None) -> Issued:
-        issued = _sign(self._issuer, "", lifetime_s, names or (NAME,), key=key)
+    def issue(self, *names: str, lifetime_s: int = 90 * DAY_S, key=None, age_s=0) -> Issued:
+        issued = _sign(self._issuer, "", lifetime_s, names or (NAME,), key=key, age_s=age_s)
         return Issued(issued.key, issued.chain[:-1])
 
 

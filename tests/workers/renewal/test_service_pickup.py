@@ -1,11 +1,15 @@
 """The renewal worker deploys what another program renews, and reports when that goes wrong."""
 
+import shutil
 from pathlib import Path
 
 import pytest
+from cryptography import x509
+from msgspec.structs import replace
 
+from broker.common.deploy.messages import Source
 from broker.common.deploy.service import SOURCE_KEYS_DIR
-from broker.common.units import HOUR_S
+from broker.common.units import DAY_S, HOUR_S
 from broker.server.rules.pki.authority import der_to_pem
 from broker.wire.deployments import ServiceRenewal
 from tests.support.mesh.in_process_mesh import install_fake_clock
@@ -123,7 +127,7 @@ def test_command_learns_of_a_refusal_at_once(site):
 
 @pytest.mark.parametrize(
     ("lifetime_h", "quiet_until_h", "reported_by_h"),
-    [(90 * 24, 22 * 24, 20 * 24), (45 * 24, 11 * 24, 10 * 24), (160, 38, 36), (8760, 528, 480)],
+    [(90 * 24, 12 * 24, 11 * 24), (45 * 24, 6 * 24, 5 * 24), (160, 38, 36), (8760, 528, 480)],
     ids=["90 days", "45 days", "6 days", "a year"],
 )
 def test_source_is_overdue_in_proportion_to_its_lifetime(
@@ -220,3 +224,81 @@ def test_request_from_a_dashboard_is_answered_with_its_result(site):
     asked = (ServiceRenewal("wiki", "ab"), ServiceRenewal("unknown", "cd"))
     harness.services.maintain(harness.sign_service_csr, lambda: 0.667, take_renewals=lambda: asked)
     assert (harness.report.answered, harness.report.serial) == ("ab", second.serial)
+
+
+def test_older_pair_is_refused_but_a_shorter_lifetime_is_not(site):
+    first = site.renew(age_s=DAY_S)
+    site.run()
+    second = site.renew()
+    site.run(renew=True)
+    first.save(site.home / "letsencrypt")
+    site.wait(HOUR_S, 300)
+    assert (site.has(second), site.harness.report.source.fault.cause) == (True, "older")
+    shorter = site.renew(lifetime_s=6 * DAY_S)
+    assert not site.run(renew=True)
+    assert site.has(shorter)
+
+
+def test_pair_with_fewer_names_is_deployed_in_the_last_day_and_stays_a_problem(site):
+    both = site.ca.issue(NAME, "old.example.org", lifetime_s=30 * DAY_S)
+    site.source = replace(both.save(site.home / "letsencrypt"), names=(NAME, "old.example.org"))
+    site.run()
+    for left_s in (29 * DAY_S - HOUR_S, 2 * HOUR_S):
+        assert site.has(both)
+        fewer = site.ca.issue()
+        fewer.save(site.home / "letsencrypt")
+        site.wait(left_s, left_s)
+    assert site.has(fewer)
+    store = KeylessStore(site.harness.directory, "wiki", site.source.names)
+    assert store.load_live_certificate().sans == (NAME,)
+    renewed = site.ca.issue()
+    renewed.save(site.home / "letsencrypt")
+    assert "lacks old.example.org" in site.harness.renew_due_and_get_error(new_process=True)
+    assert (site.has(renewed), site.harness.report.source.fault.cause) == (True, "names_missing")
+
+
+def test_new_chain_is_served_only_once_the_port_has_it(site):
+    issued = site.renew()
+    longer = issued._replace(chain=[*issued.chain, x509.load_pem_x509_certificate(site.ca.root)])
+    served = site.home / "served.pem"
+    served.write_bytes(issued.encode_key() + issued.fullchain)
+    with TLSDevice() as server:
+        server.load(served)
+        options = {"probes": (server.target,), "probe_wait_ms": 1}
+        assert not site.run(**options)
+        longer.save(site.home / "letsencrypt")
+        assert "still serves the previous chain" in site.run(renew=True, **options)
+        assert (site.has(longer), site.harness.report.state) == (True, "stale")
+        served.write_bytes(longer.encode_key() + longer.fullchain)
+        server.load(served)
+        assert not site.run(renew=True, **options)
+
+
+@pytest.mark.parametrize("days", [80, 91], ids=["overdue", "expired"])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (f"live/{NAME}", f"live/{NAME}-0001"),
+        (f"certificates/first/{NAME}", f"certificates/second/{NAME}"),
+    ],
+    ids=["certbot", "Caddy"],
+)
+def test_program_that_renews_elsewhere_is_found_and_not_blamed(site, old, new, days):
+    def write(directory, issued):
+        saved = issued.save(site.home / "letsencrypt")
+        shutil.copytree(Path(saved.key).parent, site.home / directory, dirs_exist_ok=True)
+        files = (site.home / directory / name for name in ("fullchain.pem", "privkey.pem"))
+        return Source(*map(str, files), (NAME,))
+
+    first = site.ca.issue()
+    site.source = write(old, first)
+    site.run()
+    site.wait(days * DAY_S, days * DAY_S)
+    write(new, site.ca.issue("other.example.org"))
+    site.run(renew=True)
+    assert site.harness.report.source.fault.cause in {"overdue", "expired"}
+    moved = write(new, site.ca.issue())
+    site.run(renew=True)
+    fault = site.harness.report.source.fault
+    assert (fault.cause, site.has(first)) == ("moved", True)
+    assert fault.command.split() == ["certmesh", "cert", "edit", "wiki", *moved.options]

@@ -5,16 +5,19 @@ This polls the program's files, because its hooks may fail to run or not exist.
 
 from typing import Final, NamedTuple
 
+from cryptography import x509
 from typing_extensions import override
 
+from broker.common.certfiles.x509_fields import get_sans
 from broker.common.clock import boottime_ms, wall_clock_s
-from broker.common.deploy import source_keys
-from broker.common.deploy.messages import DeployResult, Source
-from broker.common.deploy.service import ServiceStatus
-from broker.common.display.formatting import format_rfc3339
-from broker.common.units import DAY_S, compute_overdue_notice_s
+from broker.common.deploy import source_faults, source_keys
+from broker.common.deploy.messages import DeployResult, MovedSource, Source
+from broker.common.deploy.service import CommandRequest, ServiceStatus
+from broker.common.deploy.source import list_covered, list_uncovered
+from broker.wire.deployments import SourceFault
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.deployment import machine
+from workers.renewal.services import source_choice
 from workers.renewal.services.hooks import ServiceHooks
 from workers.renewal.services.reports import Fault
 from workers.renewal.services.supplier import IssueCertificate, Request, Supplier
@@ -24,8 +27,6 @@ from workers.shared.certificates.versions import LiveCertificate
 POLL_S: Final = 600
 RETRY_S: Final = 30
 """A refused pair may only be half written, so it is read again this soon at first."""
-NOTICE_S_MAX: Final = 21 * DAY_S
-"""Many programs renew 30 days before the expiry, however long the certificate lasts."""
 
 
 class _Stall(NamedTuple):
@@ -41,6 +42,7 @@ class Pickup(Supplier):
     def __init__(
         self,
         source: Source,
+        command: CommandRequest,
         deployer: CertificateDeployer,
         hooks: ServiceHooks,
         status: ServiceStatus,
@@ -51,7 +53,9 @@ class Pickup(Supplier):
         self._hooks, self._grace_s = hooks, grace_s
         self.source_fault_at = status.source_fault_at
         self._stall: _Stall | None = None
-        self._fault: Fault | None = None
+        self._takes_source = command.takes_source
+        earlier = status.report.source.fault if status.report.source else None
+        self._fault = _wrap(earlier) if earlier else None
 
     @override
     def supply(self, issue: IssueCertificate, request: Request, fraction: float) -> None:
@@ -59,18 +63,24 @@ class Pickup(Supplier):
         stored = [version.fullchain.read_bytes() for version in versions]
         result = self._fetch(tuple(map(source_keys.compute_id, stored)), request)
         fullchain = result.fullchain.encode()
+        is_new = bool(fullchain) and [fullchain] != stored[-1:]
+        is_chosen = request is Request.ADD and self._takes_source
+        if is_new and not is_chosen and (objection := self._compare(fullchain)):
+            result = source_faults.refuse(objection)
+        elif result.step and (move := self._describe_move(result.moved)):
+            result = source_faults.refuse(move)
         self._note_refusal(result, is_awaited=request is not Request.NONE or not versions)
-        if fullchain and [fullchain] != stored[-1:]:
+        if is_new and not result.step:
             self._deployer.deploy_new(lambda: self._store.install_chain(fullchain))
             self._store.prune_old_versions()
         elif again := self._choose_redeployment(versions, request):
             self._deployer.redeploy(again)
-        if fullchain:
-            self._fault = self._describe_if_overdue(self._store.list_versions()[-1])
+        if not result.step:
+            self._fault = self._find_shortcoming(result.moved)
 
     @override
     def get_due_time(self, live: LiveCertificate, fraction: float) -> int:
-        overdue_at = compute_overdue_time(live.not_before, live.not_after)
+        overdue_at = source_faults.compute_overdue_time(live.not_before, live.not_after)
         return overdue_at if overdue_at > wall_clock_s() else wall_clock_s() + POLL_S
 
     @override
@@ -100,7 +110,7 @@ class Pickup(Supplier):
         latest = now if is_awaited else now + self._grace_s
         self.source_fault_at = min(self.source_fault_at or latest, latest)
         if now >= self.source_fault_at:
-            self._fault = Fault("failed", result.step, result.detail)
+            self._fault = Fault("failed", result.step, result.detail, of_source=result.fault)
 
     def _choose_redeployment(
         self, versions: list[LiveCertificate], request: Request
@@ -115,13 +125,42 @@ class Pickup(Supplier):
         may_retry = request is Request.RENEW or machine.may_retry(state.progress, now)
         return newest if is_undeployed and may_retry else None
 
-    def _describe_if_overdue(self, newest: LiveCertificate) -> Fault | None:
-        if wall_clock_s() < compute_overdue_time(newest.not_before, newest.not_after):
+    def _compare(self, fullchain: bytes) -> SourceFault | None:
+        """Return why a new pair must not replace the deployed one."""
+        if (live := self._store.load_live_certificate()) is None:
             return None
-        path, day = self._source.certificate, format_rfc3339(newest.not_after)[:10]
-        text = f"{path} expires on {day}, and its program should have renewed it by now"
-        return Fault("failed", "issue", text)
+        leaf = x509.load_pem_x509_certificate(fullchain)
+        offered = source_choice.Terms(
+            int(leaf.not_valid_before_utc.timestamp()),
+            int(leaf.not_valid_after_utc.timestamp()),
+            list_covered(self._source.names, get_sans(leaf)),
+        )
+        deployed = source_choice.Terms(live.not_before, live.not_after, live.sans)
+        return source_choice.find_objection(
+            self._store.host, self._source, offered, deployed, wall_clock_s()
+        )
+
+    def _describe_move(self, moved: MovedSource | None) -> SourceFault | None:
+        """Other files are worth following only if their pair outlasts the deployed one."""
+        live = self._store.load_live_certificate()
+        if moved is None or (live is not None and moved.not_after <= live.not_after):
+            return None
+        return source_faults.describe_move(self._store.host, self._source, moved)
+
+    def _find_shortcoming(self, moved: MovedSource | None) -> Fault | None:
+        """Return what is wrong with the pair that was accepted last."""
+        newest = self._store.list_versions()[-1]
+        if wall_clock_s() >= source_faults.compute_overdue_time(
+            newest.not_before, newest.not_after
+        ):
+            overdue = source_faults.describe_overdue(self._source, newest.not_after)
+            return _wrap(self._describe_move(moved) or overdue)
+        if missing := list_uncovered(self._source.names, newest.sans):
+            return _wrap(
+                source_faults.describe_missing_names(self._store.host, self._source, missing)
+            )
+        return None
 
 
-def compute_overdue_time(not_before: int, not_after: int) -> int:
-    return not_after - min(NOTICE_S_MAX, compute_overdue_notice_s(not_after - not_before))
+def _wrap(fault: SourceFault) -> Fault:
+    return Fault("failed", "issue", fault.text, of_source=fault)

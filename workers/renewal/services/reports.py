@@ -1,6 +1,7 @@
 """Builds and saves the status that `certmesh cert` and the node's report both read."""
 
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -8,6 +9,7 @@ from cryptography import x509
 from msgspec.structs import replace
 
 from broker.common.certfiles import chain_check
+from broker.common.certfiles.x509_fields import get_sans
 from broker.common.deploy.messages import Source
 from broker.common.deploy.service import (
     STATUS_FILE,
@@ -26,11 +28,13 @@ from broker.wire.deployments import (
     DeploymentReport,
     DeploymentState,
     DeploymentStep,
+    SourceFault,
     SourceReport,
     StoredCertificate,
 )
 from workers.renewal import outcomes
 from workers.renewal.deployment.records import DeploymentHealth
+from workers.shared.certificates.keyless_store import read_chain_id
 from workers.shared.certificates.store import CertificateStore
 from workers.shared.certificates.versions import READ_ERRORS
 
@@ -51,6 +55,7 @@ class Fault(msgspec.Struct, frozen=True):
     fails_crl_test: bool = False
     approval_hint: str = ""
     successor: str = ""
+    of_source: SourceFault | None = None
 
 
 def build(
@@ -71,7 +76,7 @@ def build(
         probes=config.probes,
         setup=config.setup,
         changed_at=changed_at,
-        source=_describe_source(config.source, store) if config.source else None,
+        source=_describe_source(config.source, store, faults) if config.source else None,
     )
     if record is not None:
         report = replace(
@@ -112,14 +117,27 @@ def describe_failure(
     return text
 
 
-def _describe_source(source: Source, store: CertificateStore) -> SourceReport:
-    issuer, names = "", source.names[:SOURCE_NAMES_MAX]
+def _describe_source(source: Source, store: CertificateStore, faults: list[Fault]) -> SourceReport:
+    fault = next((one.of_source for one in faults if one.of_source), None)
+    report = SourceReport(
+        source.certificate, source.key, names=_clean_names(source.names), ca=source.ca, fault=fault
+    )
     with contextlib.suppress(*READ_ERRORS):
         if live := store.load_live_certificate():
             leaf = x509.load_pem_x509_certificate(live.cert.read_bytes())
-            issuer = chain_check.format_issuer(leaf)
-    shown = tuple(replace_unprintable(name[:TEXT_LENGTH_MAX]) for name in names)
-    return SourceReport(source.certificate, source.key, issuer, shown, ca=source.ca)
+            known = {*source.names, *source.unused}
+            gained = [name for name in map(str.lower, get_sans(leaf)) if name not in known]
+            report = replace(
+                report,
+                issuer=chain_check.format_issuer(leaf),
+                chain=read_chain_id(live),
+                gained=_clean_names(gained),
+            )
+    return report
+
+
+def _clean_names(names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(replace_unprintable(name[:TEXT_LENGTH_MAX]) for name in names[:SOURCE_NAMES_MAX])
 
 
 def _add_stored_certificates(

@@ -1,5 +1,6 @@
 """Turns a service's configuration into its supplier, its deployer and the deployer's rules."""
 
+import contextlib
 import socket
 from functools import partial
 from pathlib import Path
@@ -15,7 +16,7 @@ from workers.renewal import probe
 from workers.renewal.certificate_deployer import CertificateDeployer
 from workers.renewal.client_paths import ClientPaths
 from workers.renewal.deployment.records import DeploymentRules
-from workers.renewal.outcomes import ServedCertificate
+from workers.renewal.outcomes import PREVIOUS_CHAIN, ServedCertificate
 from workers.renewal.services.context import NodeContext
 from workers.renewal.services.hooks import ServiceHooks
 from workers.renewal.services.issuance import Issuance
@@ -24,6 +25,7 @@ from workers.renewal.services.supplier import Supplier
 from workers.shared.certificates.crl_lookup import CRL_FILE, RevokedSerials
 from workers.shared.certificates.keyless_store import KeylessStore
 from workers.shared.certificates.store import CertificateStore
+from workers.shared.certificates.versions import READ_ERRORS
 
 
 def build_supplier(
@@ -34,7 +36,7 @@ def build_supplier(
     status: ServiceStatus,
 ) -> Supplier:
     if source := saved.config.source:
-        return Pickup(source, deployer, hooks, status, node.settings.health.grace.s)
+        return Pickup(source, saved.request, deployer, hooks, status, node.settings.health.grace.s)
     return Issuance(node, saved, deployer, status)
 
 
@@ -48,10 +50,13 @@ def build_deployer(
     policy = replace(node.settings.renewal, probe=config.probes)
     store = _open_store(directory, label, config, policy.keep_versions)
     revoked = RevokedSerials(node.paths.trust / CRL_FILE)
+    probe_function = None
+    if config.source and isinstance(store, KeylessStore):
+        probe_function = partial(_probe_public, config.source, store, revoked)
     prober = probe.TLSPortProber(
         node.waiter,
         wait_ms=min(config.probe_wait_ms, probe.WAIT_MS),
-        probe_function=partial(_probe_public, config.source, revoked) if config.source else None,
+        probe_function=probe_function,
         roots=node.roots,
         revoked_serials=revoked,
     )
@@ -80,12 +85,21 @@ def _open_store(
 
 
 def _probe_public(
-    source: Source, revoked: RevokedSerials, target: str, name: str
+    source: Source, store: KeylessStore, revoked: RevokedSerials, target: str, name: str
 ) -> ServedCertificate:
     """Probe as a client with the source's roots. The mesh's may be one, so its CRL applies."""
-    return probe.fetch_served_certificate(
+    served = probe.fetch_served_certificate(
         target, name, source_files.load_roots(source), revoked, is_public=True
     )
+    replaced: set[str] = set()
+    with contextlib.suppress(*READ_ERRORS):
+        replaced = store.list_replaced_chains()
+    # A server may build a chain of its own, so only one that we have replaced shows a fault.
+    first, *others = (
+        replace(one, problem=one.problem or PREVIOUS_CHAIN) if one.chain in replaced else one
+        for one in (served, *served.others)
+    )
+    return replace(first, others=tuple(others))
 
 
 def _is_on_this_host(target: str) -> bool:

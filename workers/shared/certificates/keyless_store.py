@@ -1,6 +1,7 @@
 """Stores the versions of a certificate that another program renews, without their keys."""
 
-from collections.abc import Sequence
+import hashlib
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from cryptography import x509
@@ -8,8 +9,19 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec.structs import replace
 from typing_extensions import override
 
+from broker.common.deploy.source import list_covered
 from workers.shared.certificates import versions
 from workers.shared.certificates.store import VERSIONS_MIN, CertificateStore, InstallResult
+
+
+def compute_chain_id(certificates: Iterable[bytes]) -> str:
+    """Identify a chain by its DER certificates."""
+    return hashlib.sha256(b"".join(certificates)).hexdigest()[:16]
+
+
+def read_chain_id(version: versions.LiveCertificate) -> str:
+    chain = x509.load_pem_x509_certificates(version.fullchain.read_bytes())
+    return compute_chain_id(one.public_bytes(Encoding.DER) for one in chain)
 
 
 class KeylessStore(CertificateStore):
@@ -22,9 +34,9 @@ class KeylessStore(CertificateStore):
 
     @override
     def version(self, name: str) -> versions.LiveCertificate | None:
-        """Load a version with only this service's names, since other servers may have the rest."""
+        """Load a version with the service's names that it covers. Others may be other servers'."""
         found = super().version(name)
-        return found and replace(found, sans=self._names)
+        return found and replace(found, sans=list_covered(self._names, found.sans))
 
     def install_chain(self, fullchain: bytes) -> InstallResult:
         """Make a chain live that has already been checked against its key and the roots."""
@@ -40,6 +52,13 @@ class KeylessStore(CertificateStore):
         """Return the usable versions, oldest first."""
         usable = filter(None, map(self.version, self.list_version_names()))
         return [version for version in usable if version.fullchain.is_file()]
+
+    def list_replaced_chains(self) -> set[str]:
+        """Return the `compute_chain_id` of each other stored chain of the live certificate."""
+        if (live := self.load_live_certificate()) is None:
+            return set()
+        same = [one for one in self.list_versions() if one.serial == live.serial]
+        return set(map(read_chain_id, same)) - {read_chain_id(live)} if same[1:] else set()
 
     @override
     def repair_live_version(self, roots: Sequence[x509.Certificate]) -> None:

@@ -7,6 +7,7 @@ import click
 
 from broker.cli.commands.bugreport import sections as bugreport_sections
 from broker.cli.commands.bugreport.redaction import redact_secrets
+from broker.cli.commands.cert.services import source_use
 from broker.cli.context import CLIContext
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.file_extensions import require_format_fits
@@ -45,7 +46,7 @@ def bugreport(ctx: CLIContext, *, output: str) -> None:
     timestamp = format_rfc3339(now).translate(str.maketrans("", "", "-:"))
     require_format_fits(output, "tar.gz")
     file = expand_user_path(output or f"certmesh-report-{timestamp}.tar.gz")
-    doctor = DoctorContext(ctx)
+    doctor = DoctorContext(ctx, source_use.find_direct_use)
     with show_progress("collecting diagnostics"):
         archive = _build_archive(doctor, file.name.partition(".")[0], now)
     try:

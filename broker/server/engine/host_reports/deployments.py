@@ -82,11 +82,14 @@ def _shorten_source(source: SourceReport, limit: int) -> SourceReport:
     names = tuple(truncate(name, limit) for name in source.names[: limit // 64])
     if limit == TEXT_LENGTH_LIMITS[-1]:  # only the fact that there is a source still fits
         return SourceReport(truncate(source.certificate, limit // 2))
+    fault = source.fault
     return SourceReport(
         truncate(source.certificate, limit),
         issuer=truncate(source.issuer, limit),
         names=names,
         ca=truncate(source.ca, limit),
+        fault=fault if fault and len(fault.text) <= limit else None,
+        chain=source.chain,
     )
 
 

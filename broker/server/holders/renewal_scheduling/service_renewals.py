@@ -47,7 +47,9 @@ def request_service_renewal(
     with suppress(StandbyTooOldError):
         batch.append(ServiceRenewalRequested(host, label), request.operator)
     progress = wire.RequestedRenewal(caller.now, request.operator, "waiting")
-    asked = AskedRenewal(renewal.core.random_bytes(REQUEST_ID_BYTES).hex(), report.serial, progress)
+    asked = AskedRenewal(
+        renewal.core.random_bytes(REQUEST_ID_BYTES).hex(), report.serial, progress, report.chain
+    )
     batch.after_commit.append(lambda: renewal.asked.update({(member.member_id, label): asked}))
     if host == node.host:
         batch.publish(WorkAvailable(Service.RENEWAL))
@@ -87,7 +89,7 @@ def get_progress(
 
 def _judge(asked: AskedRenewal, report: DeploymentReport) -> wire.RequestedRenewal:
     progress = replace(asked.progress, detail=report.detail)
-    if report.serial != asked.serial:
+    if report.differs_from(asked.serial, asked.chain):
         return replace(progress, state="renewed")
     return replace(progress, state="unchanged" if report.source and not report.detail else "failed")
 

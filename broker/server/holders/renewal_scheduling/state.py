@@ -63,6 +63,7 @@ class AskedRenewal(NamedTuple):
     request_id: str
     serial: str
     progress: RequestedRenewal
+    chain: str = ""
 
 
 class RenewalState(Subsystem):

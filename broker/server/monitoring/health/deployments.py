@@ -447,7 +447,7 @@ def _suggest_service_remedy(
     if report.successor:
         return Action(f"{edit} --container {shlex.quote(report.successor)}", host)
     if state == "expired" or report.has_source_fault:
-        return Action(renewal, host, _advise_on_source(report))
+        return _suggest_source_remedy(host, report, renewal)
     if is_new and report.step == "probe":
         return Action(edit, host, "configure and reload the server; to see what it lacks")
     if report.fails_crl_test:
@@ -465,10 +465,21 @@ def _suggest_service_remedy(
     return Action("certmesh cert list", host)
 
 
-def _advise_on_source(report: deployments.DeploymentReport) -> str:
+def _suggest_source_remedy(host: str, report: deployments.DeploymentReport, renewal: str) -> Action:
     if report.source is None or report.step not in {"", "issue"}:
-        return ""
-    return f"have its own program renew {report.source.certificate}; to deploy that at once"
+        return Action(renewal, host)
+    fault = report.source.fault
+    if fault is None:  # the host is silent or older, and its detail has any advice
+        return Action(renewal, host, f"to read {report.source.certificate} again")
+    if fault.command:
+        return Action(fault.command, host, fault.advice)
+    return Action(renewal, host, f"{fault.advice}; to deploy it at once")
+
+
+def _get_reason(report: deployments.DeploymentReport) -> str:
+    """Return the detail, without a remedy that the hint repeats."""
+    fault = report.source.fault if report.source else None
+    return fault.reason if fault and report.detail == fault.text else report.detail
 
 
 def _suggest_crl_remedy(host: str, report: deployments.DeploymentReport, edit: str) -> str:
@@ -495,9 +506,11 @@ def _describe_service_problem(
     if report.fails_crl_test:
         failure = "fails the CRL test"
     if report.has_source_fault:
-        failure = "gets no new certificate"
+        fault = report.source.fault if report.source else None
+        lacks_names = fault is not None and fault.cause == "names_missing"
+        failure = "gets no new certificate" + (" for all its names" if lacks_names else "")
     if failure and report.detail and with_detail:
-        failure += f" ({truncate(report.detail, REASON_LENGTH_MAX)})"
+        failure += f" ({truncate(_get_reason(report), REASON_LENGTH_MAX)})"
     if report.not_after is not None and report.not_after <= now:
         expiry = f"uses a certificate that expired {format_age(report.not_after, now)}"
         return f"{failure} and {expiry}" if failure else expiry

@@ -2,6 +2,8 @@
 
 import io
 import os
+import shlex
+import subprocess
 from pathlib import Path
 
 import msgspec
@@ -14,8 +16,9 @@ from cryptography.hazmat.primitives.serialization import (
     pkcs12,
 )
 
-from broker.common.deploy import helper, source_keys
+from broker.common.deploy import helper, source_files, source_keys
 from broker.common.deploy.messages import DeployRequest, DeployResult, Destination, Source
+from broker.common.errors import FileRejectedError
 from tests.support.pki.public_ca import NAME, PublicCA
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="changing an owner requires root")
@@ -124,7 +127,8 @@ def test_refusal_names_its_cause_and_keeps_the_earlier_key(root, ca, cause):
     FAULTS[cause](root, ca)
     result = root.send(fetch=True)
     assert (result.step, result.fullchain) == ("issue", "")
-    assert cause in result.detail
+    assert cause in result.fault.reason
+    assert result.fault.advice
     assert not root.deploy(earlier).step
 
 
@@ -194,4 +198,34 @@ def test_certbot_in_a_users_directory_is_read(root, ca, tmp_path, is_run_as_root
     root.source = ca.issue().save(home)
     for path in (home, *(() if is_run_as_root else home.rglob("*"))):
         os.chown(path, OTHER_USER, -1, follow_symlinks=False)
+    assert root.send(fetch=True).fullchain
+
+
+@needs_root
+def test_root_renews_in_directories_that_were_given_to_a_user(root, ca, tmp_path):
+    home = tmp_path / "letsencrypt"
+    root.source = ca.issue().save(home)
+    for path in home.rglob("*"):
+        os.chown(path, OTHER_USER, -1, follow_symlinks=False)
+    source_files.require_readable_after_renewal(root.source)
+    renewed = ca.issue()
+    renewed.save(home)
+    assert root.send(fetch=True).fullchain.encode() == renewed.fullchain
+
+
+@needs_root
+def test_link_that_would_fail_after_a_renewal_is_refused_with_a_chown_that_helps(
+    root, ca, tmp_path
+):
+    home = tmp_path / "letsencrypt"
+    root.source = ca.issue().save(home)
+    archive = home / "archive" / NAME
+    for path in (home / "live" / NAME, *archive.iterdir()):
+        os.chown(path, OTHER_USER, -1)
+    with pytest.raises(FileRejectedError) as refusal:
+        source_files.require_readable_after_renewal(root.source)
+    ca.issue().save(home)
+    fault = root.send(fetch=True).fault
+    assert (fault.cause, fault.advice) == ("unsafe_link", refusal.value.hint)
+    subprocess.run(shlex.split(fault.advice.partition("sudo ")[2]), check=True)
     assert root.send(fetch=True).fullchain

@@ -203,7 +203,7 @@ def add(
     change = change._replace(preset=preset, container=container)
     if config.source:
         config = service_source.choose_names(config, change.names, change.removed, kept=())
-        change = change._replace(names=(), removed=())
+        change = change._replace(names=(), removed=(), takes_source=True)
 
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
     service_names.clear_withdrawn(ctx, service, config.place)

@@ -2,6 +2,7 @@
 
 import os
 import secrets
+import shlex
 import shutil
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -42,6 +43,7 @@ from broker.common.host import service_files
 from broker.common.runtime import locks
 from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic_keep_group_read
+from broker.common.text import abbreviate_list
 from broker.wire.console_api import CertificateView
 from broker.wire.deployments import DeploymentReport, judge_report
 from broker.wire.hostname import is_dns_name
@@ -268,10 +270,11 @@ def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> 
         payload = {"host": service.host, "service": label, "dry_run": dry_run}
         payload |= {"before": before.serial, "after": after.serial}
         ctx.screen.print_json_at_end(
-            "cert-renew", payload | {"renewed": after.serial != before.serial}
+            "cert-renew", payload | {"renewed": after.differs_from(before.serial, before.chain)}
         )
     else:
         ctx.screen.line(_describe_renewal(config, before, after, wait=wait, dry_run=dry_run))
+        _mention_gained_names(ctx, after)
     if after is not before and after.detail:
         ctx.screen.warn(ProblemCode.SERVICE_PROBLEM, after.detail, label)
         return Exit.ATTENTION
@@ -292,10 +295,23 @@ def _describe_renewal(
         return f"would {action} {label} ({short_serial(before.serial)})"
     if not wait:
         return f"requested renewal of {label}"
+    if after.serial == before.serial and after.differs_from(before.serial, before.chain):
+        return f"{label} has a new chain for {short_serial(after.serial)}, {judge_report(after)}"
     if source and after.serial == before.serial:
         return f"{source.certificate} has no new certificate; {label} is {judge_report(after)}"
     serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
     return f"{label} renewed: {serials}, {judge_report(after)}"
+
+
+def _mention_gained_names(ctx: CLIContext, report: DeploymentReport) -> None:
+    if ctx.json or report.source is None or not (gained := report.source.gained):
+        return
+    options = " ".join(f"--add-name {shlex.quote(name)}" for name in gained)
+    ctx.screen.print_note(
+        f"the certificate of {report.label} has gained {abbreviate_list(gained)}; if this server "
+        f"has that name, run {ctx.format_command(f'cert edit {report.label} {options}')}, and "
+        "otherwise the same with --remove-name"
+    )
 
 
 def _has_renewed(
@@ -337,6 +353,7 @@ def print_service_certificates(ctx: CLIContext) -> int:
         if row["refusal"] and not ctx.json:
             outcome = "keeps its names" if row in added else "was not added"
             ctx.screen.print_note(f"{row['service']} {outcome}: {row['refusal']}")
+        _mention_gained_names(ctx, replace(services, label=row["service"]).read_status().report)
         if row["trouble"]:
             ctx.screen.report(
                 ProblemCode.SERVICE_PROBLEM, f"{row['service']}: {row['trouble']}", row["service"]

@@ -25,6 +25,7 @@ class ServiceChange(NamedTuple):
     Attributes:
         keeps_setup: The directory and the root helper stay as they are.
         keeps_command: COMMAND was read from the node's file, so root must not grant it anything.
+        takes_source: See `CommandRequest`.
     """
 
     names: tuple[str, ...] = ()
@@ -36,6 +37,7 @@ class ServiceChange(NamedTuple):
     is_edit: bool = False
     keeps_setup: bool = False
     keeps_command: bool = False
+    takes_source: bool = False
 
 
 def require_still_deployed(

@@ -62,6 +62,7 @@ def apply(
         names=() if is_granted else change.names,
         reset_crl_test=change.reset_crl_test,
         changed_at=wall_clock_s(),
+        takes_source=change.takes_source,
     )
     status, removed = None, change.removed
     if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):

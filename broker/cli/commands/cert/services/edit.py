@@ -18,9 +18,9 @@ from broker.cli.commands.cert.services import (
     changes,
     deployment,
     description,
-    presets,
     saved_options,
     source,
+    source_use,
 )
 from broker.cli.commands.cert.services import container as service_container
 from broker.cli.context import CLIContext
@@ -112,7 +112,7 @@ def edit(
     change = description.build_change(names, removed, reset_crl_test, share=share)
     if previous.source and (renames_source or given.keys() & {"source", "source_key", "source_ca"}):
         config = source.choose_names(config, change.names, change.removed, previous.source.names)
-        change = change._replace(names=(), removed=())
+        change = change._replace(names=(), removed=(), takes_source="source" in given)
     if service.read_status().wants_names:
         mentioned = (*change.removed, *change.names)
         pending = [name for name in service.read_request().names if name not in mentioned]
@@ -122,7 +122,7 @@ def edit(
     if not config.require_crl_test:
         config = replace(config, require_crl_test=_keep_required(previous, change.reset_crl_test))
     change = change._replace(
-        preset=_find_preset(config),
+        preset=source_use.find_preset(config),
         container=container,
         is_edit=True,
         keeps_setup=not needs_setup,
@@ -271,10 +271,3 @@ def _keep_required(saved: ServiceDescription, reset: tuple[str, ...]) -> tuple[s
     if any(site.rpartition(":")[2] in kept for site in reset):
         return ()  # the port's other sites stay required in their own records
     return kept
-
-
-def _find_preset(config: ServiceDescription) -> str | None:
-    """Return the program whose configuration lines to print if it does not serve the files."""
-    if not config.server or shlex.quote(config.place) != config.place:
-        return None
-    return next((name for name, one in presets.load().items() if one.unit == config.server), None)

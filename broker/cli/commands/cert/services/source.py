@@ -100,6 +100,7 @@ def choose_names(
         certificate = source_files.read_certificate(source)
         source_bundle.require_whole_chain(source, certificate)
         offered = reader.read(source).names
+        source_files.require_readable_after_renewal(source)
     if certificate.stored_key and added and reader.list_uncovered(wanted, offered):
         raise ConflictError(
             f"no one certificate in {source.certificate} has {abbreviate_list(wanted)}",
@@ -113,7 +114,8 @@ def choose_names(
     names = tuple(dict.fromkeys(name for name in chosen if name not in removed))
     if not names:
         raise ConflictError(f"{config.label} would have no name left", hint=hint)
-    return replace(config, source=replace(config.source, names=names))
+    unused = tuple(name for name in offered if name not in names)
+    return replace(config, source=replace(config.source, names=names, unused=unused))
 
 
 def require_separate_place(config: ServiceDescription) -> None:

@@ -3,6 +3,7 @@
 The copies have the same certificate as the source, so a server that still reads the source passes.
 """
 
+import shlex
 import sys
 from typing import NamedTuple
 
@@ -13,6 +14,8 @@ from broker.common.deploy.service import ServiceDescription
 from broker.common.runtime.exit_codes import Exit
 from broker.wire.deployments import DeploymentReport
 from broker.wire.problems import ProblemCode
+
+_HARM = "so a bad renewal can be neither refused nor rolled back"
 
 
 class SourceUse(NamedTuple):
@@ -26,6 +29,23 @@ class SourceUse(NamedTuple):
     location: str = ""
     reads_copies: bool = False
     other_names: tuple[str, ...] = ()
+
+
+def find_preset(config: ServiceDescription) -> str | None:
+    """Return the preset of the program that loads a service's files, if its lines can name them."""
+    if not config.server or shlex.quote(config.place) != config.place:
+        return None
+    return next((name for name, one in presets.load().items() if one.unit == config.server), None)
+
+
+def find_direct_use(config: ServiceDescription) -> str:
+    """Say where the server reads the source. If it reads the copies too, that is another site."""
+    use = inspect(config, find_preset(config)) if config.source else SourceUse()
+    return _describe_direct_use(use) if use.location and not use.reads_copies else ""
+
+
+def _describe_direct_use(use: SourceUse) -> str:
+    return f"{use.location} reads the files of --from instead of the copies, {_HARM}"
 
 
 def inspect(config: ServiceDescription, preset: str | None) -> SourceUse:
@@ -58,8 +78,7 @@ def advise(
             f"no site lists {', '.join(use.other_names)}; if that is another server's, run: "
             + ctx.format_command(f"cert edit {config.label} {options}")
         )
-    harm = "so a bad renewal can be neither refused nor rolled back"
-    reads_source = f"{use.location} reads the files of --from instead of the copies, {harm}"
+    reads_source = _describe_direct_use(use)
     if use.reads_copies:
         if use.location:
             ctx.screen.print_note(f"{reads_source}; for another site, add a service")
@@ -70,7 +89,7 @@ def advise(
         return None
     else:
         ctx.screen.print_note(
-            f"the server may still read the files of --from, {harm}; unless it already does, "
+            f"the server may still read the files of --from, {_HARM}; unless it already does, "
             f"make it read fullchain.pem and key.pem from {config.place}"
         )
     if not (ctx.json or report.detail):  # with a fault, they have been printed

@@ -263,7 +263,7 @@ def _get_service_text(alert: alerts.Alert) -> AlertText:
     hint = text.hint and "on {host}: certmesh cert list"
     if alert.event == "renewal.failed" and alert.step == SOURCE_STEP:
         impact = "The current certificate works until it expires. Another program renews it."
-        text, hint = replace(text, impact=impact), "on {host}: check that program and its log"
+        text = replace(text, impact=impact)
     one, several = SERVICE_SUMMARIES[alert.event]
     return replace(text, summary=several if "," in alert.about else one, hint=hint)
 

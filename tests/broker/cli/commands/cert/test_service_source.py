@@ -4,14 +4,16 @@ import re
 import shlex
 from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
 from broker.cli.api import service_grants
-from broker.cli.commands.cert.services import container, deployment, presets, source
+from broker.cli.commands.cert.services import container, deployment, presets, source, source_use
 from broker.cli.commands.cert.services.certs import ServiceFiles
+from broker.cli.doctor import services as doctor
 from broker.common.clock import wall_clock_s
 from broker.common.deploy.containers import Container, State
 from broker.common.deploy.service import ServiceDescription
@@ -149,6 +151,47 @@ def test_advice_for_a_dropped_name_works(add, ca, live, home, certmesh, wiki):
     assert (wiki.read_leaf().names, wiki.read_config().pkcs12) == (("www.example.org",), True)
 
 
+def test_older_pair_is_deployed_only_on_request_and_then_stays(add, ca, live, home, certmesh, wiki):
+    add("--from", live)
+    older = ca.issue(age_s=3600)
+    older.save(home / "le")
+    assert certmesh("cert", "renew", "wiki").status == Exit.FAILED
+    assert certmesh("cert", "edit", "wiki", "--pkcs12").status == Exit.ATTENTION
+    report = wiki.read_status().report
+    assert report.serial != older.serial
+    assert certmesh(*shlex.split(report.source.fault.command)[1:]).status == Exit.OK
+    assert certmesh("cert", "renew", "wiki").status == Exit.OK
+    assert wiki.read_status().report.serial == older.serial
+    ca.issue(age_s=7200).save(home / "le")
+    assert certmesh("cert", "renew", "wiki").status == Exit.FAILED
+
+
+def test_renew_reports_a_change_of_the_chain_alone(add, ca, live, home, certmesh):
+    issued = ca.issue()
+    issued.save(home / "le")
+    add("--from", live)
+    (live / "fullchain.pem").write_bytes(issued.fullchain + ca.root)
+    assert "has a new chain" in certmesh("cert", "renew", "wiki").out
+    (live / "fullchain.pem").write_bytes(issued.fullchain)
+    assert certmesh("--json", "cert", "renew", "wiki").body["renewed"]
+
+
+@pytest.mark.parametrize("option", ["--add-name", "--remove-name"])
+def test_gained_name_is_mentioned_until_the_operator_decides(add, ca, live, home, certmesh, option):
+    def read(*words):
+        done = certmesh("cert", *words)
+        assert done.status == Exit.OK
+        return " ".join((done.out + done.err).split())
+
+    ca.issue(NAME, "other.example.org").save(home / "le")
+    add("--from", live, "--name", NAME)
+    ca.issue(NAME, "other.example.org", "new.example.org").save(home / "le")
+    assert "has gained new.example.org;" in read("renew", "wiki")
+    assert "has gained new.example.org;" in read("list")
+    read("edit", "wiki", option, "new.example.org")
+    assert "gained" not in read("list")
+
+
 def test_service_has_only_the_chosen_names_until_an_edit(add, ca, live, home, certmesh, wiki):
     def edit(*words):
         assert certmesh("cert", "edit", "wiki", *words).status == Exit.OK
@@ -175,6 +218,20 @@ def nginx(home, monkeypatch):
 
 def serve(nginx, key, name=NAME):
     nginx.write_text(f"server {{ listen 443 ssl; server_name {name}; ssl_certificate_key {key}; }}")
+
+
+def test_doctor_notices_a_server_that_reads_the_source_again(
+    add, live, nginx, home, wiki, monkeypatch
+):
+    add("--from", live)
+    config = replace(wiki.read_config(), unit=presets.load()["nginx"].unit)
+    monkeypatch.setattr(doctor, "_read_configs", lambda _: [config])
+    node = SimpleNamespace(format_command=str, find_source_use=source_use.find_direct_use)
+    serve(nginx, home / "tls/key.pem")
+    assert not list(doctor.check_sources(node))
+    serve(nginx, live / "privkey.pem")
+    (finding,) = doctor.check_sources(node)
+    assert f"{nginx} line 1" in finding.detail
 
 
 def test_server_that_reads_the_source_is_told_to_read_the_copies(add, live, nginx, home):

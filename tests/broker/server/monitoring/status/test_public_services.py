@@ -14,6 +14,7 @@ from broker.wire.deployments import (
     DeploymentReport,
     DeploymentsView,
     ListDeployments,
+    SourceFault,
     SourceReport,
 )
 from broker.wire.fact_levels import OWNERS_LEVEL
@@ -95,6 +96,21 @@ def test_overdue_source_is_one_alert_that_names_its_files_also_after_a_failover(
     advance_clock_and_check_alerts(mesh, 600_000)
     events = [event for event, host in list_notified_events(mesh["birch"]) if host == "nas"]
     assert events == ["renewal.recovered"]
+
+
+def test_fault_brings_its_own_remedy_to_the_status_and_the_alert(mesh):
+    fault = SourceFault(
+        "moved", "it renews b.crt", "to follow it", "certmesh cert edit mail --from b"
+    )
+    failed = replace(describe(), verdict="failed", step="issue", detail=fault.text)
+    report(mesh, replace(failed, source=replace(SOURCE, fault=fault)))
+    mesh.run(60_000)
+    let_time_pass(mesh, HOUR_S)
+    (problem,) = get_status(mesh["atlas"]).problems
+    assert (fault.reason in problem.summary, fault.command in problem.summary) == (True, False)
+    assert problem.remedy == f"to follow it: {fault.command}, on nas"
+    (alert,) = [one for one in list_notifications(mesh["atlas"]) if "mail" in one.summary]
+    assert fault.command in alert.detail
 
 
 def test_grant_that_the_service_had_before_raises_no_problem(mesh):
