@@ -20,6 +20,8 @@ from broker.wire.base import RedactedRepr
 
 FILE_BYTES_MAX = 16 << 20
 """Leaves room for over a thousand sites with Traefik's default of RSA 4096."""
+_MATCHES_MAX = 32
+"""Bounds the chains to verify."""
 _WAIT_HINT = "Traefik saves a certificate once a router with a certResolver has obtained it"
 
 
@@ -63,7 +65,7 @@ def choose(
         raise FileRejectedError(
             f"{path} has no certificate for {abbreviate_list(list(names))}", hint=_WAIT_HINT
         )
-    return max(matches, key=lambda one: _rank(one, names, roots, now))
+    return max(matches[-_MATCHES_MAX:], key=lambda one: _rank(one, names, roots, now))
 
 
 def _decode(content: bytes, path: str) -> list[_Entry]:
