@@ -11,6 +11,7 @@ from broker.cli.doctor.ca_outage_tolerance import read_crls
 from broker.cli.doctor.context import DoctorContext
 from broker.cli.doctor.finding import Finding
 from broker.cli.node.subprocesses import build_helper_crash_error, run_python_module_in_subprocess
+from broker.cli.service import check_firewall
 from broker.cli.terminal.check_output import State
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.settings.sections import HookSettings
@@ -97,7 +98,11 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
     )
     node.disputed_sites = _wait_for_retest(node, report)
     yield from evaluate_crl_probes(
-        report, node.settings.hook, is_inconclusive=is_inconclusive, disputed=node.disputed_sites
+        report,
+        node.settings.hook,
+        is_inconclusive=is_inconclusive,
+        disputed=node.disputed_sites,
+        check_address=node.settings.listen.check,
     )
 
 
@@ -137,6 +142,7 @@ def evaluate_crl_probes(
     *,
     is_inconclusive: bool = False,
     disputed: Collection[str] = (),
+    check_address: str = "",
 ) -> Iterator[Finding]:
     """Yield one finding per probed service and site.
 
@@ -156,6 +162,8 @@ def evaluate_crl_probes(
         state, message, hint = SITE_FINDINGS[site.has]
         if is_inconclusive and site.has == "old":
             state, message, hint = "skip", INCONCLUSIVE, ""
+        if site.has == "shut" and (firewall := check_firewall.format_advice(check_address)):
+            hint = f"{hint}; also, {firewall}"
         name = site.target.removeprefix("tcp://")
         if name in disputed:
             state, (message, hint) = "warn", DISPUTED

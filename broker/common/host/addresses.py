@@ -97,6 +97,19 @@ def is_on_internal_bridge(address: str) -> bool:
     return any(one.address == address and one.is_internal for one in _list_stable())
 
 
+def list_internal_networks() -> list[str]:
+    """Return the networks of the bridges for this machine's containers or VMs, in CIDR form."""
+    import ifaddr  # noqa: PLC0415 (lazy import: few processes need it)
+
+    networks = []
+    for adapter in ifaddr.get_adapters():
+        for one in adapter.ips if _is_internal_bridge(adapter.name) else ():
+            text = one.ip if isinstance(one.ip, str) else one.ip[0]
+            if advertised_addresses.is_routable(text):
+                networks.append(str(ipaddress.ip_interface((text, one.network_prefix)).network))
+    return list(dict.fromkeys(networks))
+
+
 def resolve_wildcard_bind_address(host: str) -> str:
     """Return the address to bind: `::` becomes `0.0.0.0` if dual-stack IPv6 is unavailable."""
     return (

@@ -22,7 +22,7 @@ from broker.cli.node.settings_change import (
     print_settings_change_notes,
 )
 from broker.cli.options import CommandWithGlobalOptions, pass_session
-from broker.cli.service import check_socket, control
+from broker.cli.service import check_firewall, check_socket, control
 from broker.cli.terminal.json_output import to_json_value
 from broker.cli.terminal.polling import poll_until_result_or_timeout
 from broker.common.display import proxy_configs
@@ -146,6 +146,7 @@ def check(
         _print_next_steps(ctx, proxy, target, place, is_restricted=bool(permitted))
     else:
         _print_summary(ctx, address, sites)
+    _print_firewall_note(ctx, address, place)
     _print_warnings(ctx, result, place, enable=enable)
     if site:
         _warn_of_ways_around(ctx, target, backend and upstream)
@@ -454,6 +455,14 @@ def _print_next_steps(
         ctx.screen.print_note(f"reload {proxy}, then test it: {ctx.format_command('doctor')}")
     else:
         ctx.screen.print_note("to have doctor test the proxy, add --enable --site NAME")
+
+
+def _print_firewall_note(
+    ctx: CLIContext, address: str, place: proxy_container.ProxyLocation
+) -> None:
+    asked = address and _get_address_for_proxy(address, place.gateway)
+    if advice := check_firewall.format_advice(asked):
+        ctx.screen.print_note(advice)
 
 
 def _warn_of_ways_around(

@@ -29,6 +29,7 @@ from broker.cli.doctor.disk import FileSystemUsage
 from broker.cli.doctor.processes import NodeProcessStatus
 from broker.cli.node.certificates import LeafSummary
 from broker.cli.truststore.base import RootTrustState as Held
+from broker.common.host import addresses
 from broker.common.settings.advertised_addresses import choose_advertised_addresses
 from broker.common.settings.loading import parse_settings
 from broker.wire.console_api import CRLProbeReport, CRLProbeResult, CRLState
@@ -319,3 +320,19 @@ def test_discovery_check_warns_only_if_expected_peer_is_not_found() -> None:
     assert discovery_check_states(PeersView((replace(silent, claim=result),), ())) == ["warn"]
     standby = replace(silent, claim=replace(result, role="standby", serving=False))
     assert discovery_check_states(PeersView((standby,), ())) == ["skip"], "this node is the primary"
+
+
+@pytest.mark.parametrize("address", ["172.17.0.1:7649", "127.0.0.1:7649", ""])
+def test_site_without_a_verdict_gets_the_firewall_rule_for_a_bridge(monkeypatch, address):
+    networks = ["172.17.0.0/16", "172.18.0.0/16"]
+    monkeypatch.setattr(addresses, "is_on_internal_bridge", "172.17.0.1".__eq__)
+    monkeypatch.setattr(addresses, "list_internal_networks", lambda: networks)
+    sites = (CRLProbeResult("tcp://a:1", "shut"), CRLProbeResult("tcp://b:1", "none"))
+    report = CRLProbeReport(7, sites=sites)
+    shut, other = revocation.evaluate_crl_probes(report, (), check_address=address)
+    rule = (
+        "for net in 172.17.0.0/16 172.18.0.0/16; do "
+        "sudo ufw allow from $net to 172.17.0.1 port 7649 proto tcp; done"
+    )
+    assert shut.hint.endswith(rule) == address.startswith("172.")
+    assert "ufw" not in other.hint

@@ -21,6 +21,7 @@ from broker.common.deploy.containers import (
     State,
 )
 from broker.common.deploy.units import ReloadError
+from broker.common.host import addresses
 from broker.common.runtime.exit_codes import Exit
 from broker.common.settings.loading import load_settings
 from tests.support.workers.service_cert_harness import ServiceCertHarness
@@ -160,3 +161,13 @@ def test_proxy_without_a_service_is_found_by_its_published_port(certmesh, holder
     assert certmesh(*CHECK).status == status
     advice = certmesh(*CHECK, "--listen", f"{BRIDGE}:7649").err
     assert ("--container caddy" in advice) == (status == Exit.CONFLICT)
+
+
+@pytest.mark.usefixtures("service")
+@pytest.mark.parametrize("listen", [BRIDGE, "0.0.0.0"])  # noqa: S104
+def test_check_on_a_bridge_comes_with_its_firewall_rule(certmesh, monkeypatch, listen):
+    monkeypatch.setattr(addresses, "is_on_internal_bridge", BRIDGE.__eq__)
+    monkeypatch.setattr(addresses, "list_internal_networks", lambda: ["172.17.0.0/16", "fd00::/64"])
+    rule = f"sudo ufw allow from 172.17.0.0/16 to {BRIDGE} port 7649 proto tcp\n"
+    assert rule in certmesh(*CHECK, "--listen", f"{listen}:7649").err
+    assert "ufw" not in certmesh("trust", "check", "--enable", "--listen", "7649").err
