@@ -53,7 +53,7 @@ class ApplicationSite(Site):
         self.host.check_output(*PRIMARY, "guest", "revoke", guest, "--yes")
         script = f"""
         serial=$(openssl x509 -in /srv/{guest}.pem -noout -serial | cut -d= -f2)
-        cd /etc/ssl/certmesh/{service}
+        cd /etc/*/certmesh/{service}
         openssl storeutl -text -crls crl.pem | grep -q $serial
         grep -q $(sha256sum crl.pem | cut -c-64) \
             /var/lib/certmesh/certs/_services/{service}/trust-delivered

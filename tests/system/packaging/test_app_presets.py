@@ -200,6 +200,8 @@ PRESETS = {
     "slapd": Server(389, SLAPD, LDAP_VISITS, "ldap"),
     "cockpit": Server(9090, COCKPIT, COCKPIT_VISITS),
 }
+DENIED = {"mariadb": "/etc/mysql", "slapd": "/etc/ldap"}
+"""The servers that are first kept from reading their files, and their configuration."""
 PROBES = """
 from broker.common.host.tls_probe import fetch_certificate_chain
 from broker.common.settings.probe_target import TLSProbeTarget
@@ -222,6 +224,22 @@ def visit(lan, site, preset: str, ca: str) -> None:
     eventually(is_up)
     for command, part in others:
         assert part in run(command), command
+
+
+def check_undo(site, unit: str, setup: str) -> None:
+    """Paste a setup while the server may not read its new files, as under an AppArmor profile."""
+    drop_in = f"/etc/systemd/system/{unit}.service.d"
+    site.shell(f"""mkdir -p {drop_in}
+    printf '[Service]\\nInaccessiblePaths={DENIED[unit]}/certmesh\\n' >{drop_in}/deny.conf
+    systemctl daemon-reload""")
+    snapshot = f"""find {DENIED[unit]} /usr/local/share/ca-certificates -name certmesh -prune -o \
+        -type f -printf '%m %u ' -exec sha256sum {{}} ';' | sort"""
+    before = site.shell(snapshot)
+    done = site.host.run("sh", given=setup.encode())
+    assert done.returncode != 0, done
+    assert site.shell(snapshot) == before
+    site.shell(f"systemctl is-active {unit}; rm {drop_in}/deny.conf; systemctl daemon-reload")
+    site.shell(f"systemctl reset-failed {unit}; systemctl restart {unit}")  # leaves the sandbox
 
 
 @pytest.fixture(scope="module")
@@ -252,6 +270,9 @@ def site(lan, tmp_path_factory):
             printed = json.loads(done.stdout)
             if server.edit:
                 site.write("/srv/settings", printed["settings"])
+            elif preset in DENIED:
+                check_undo(site, preset, printed["setup"])
+                visit(lan, site, preset, OWN_CERT)
             site.shell(server.edit or printed["setup"])
         yield site
 

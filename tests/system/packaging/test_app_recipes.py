@@ -60,7 +60,7 @@ def test_proxmox_preset_is_served_only_if_pvenode_installs_the_files(site):
 
 
 def test_pihole_preset_is_served_after_its_printed_steps(site):
-    site.shell("useradd --system pihole")
+    site.shell("useradd --system pihole; mkdir -p /etc/pihole")
     start_appliance(site, "pihole-FTL", 443)
     link = '[ "$2" != webserver.tls.cert ] || ln -sf "$3" /srv/pihole-FTL.pem'
     install_script(site, "pihole-FTL", f"{link}; systemctl try-restart pihole-FTL")

@@ -142,7 +142,7 @@ def test_readme_serves_a_site_from_each_of_two_machines_and_then_adds_a_standby(
         if step.line != "sudo apt install nginx avahi-daemon":
             transcript += (output := runner.run_step(step))
         if "--for nginx" in step.line:
-            runner.paste(step.machine, output[output.index("sudo test") :])
+            runner.paste(step.machine, output[output.index("sudo sh") :])
     assert not re.findall(r"(?i)profile|TOTP|one-time code", transcript)
     visit = """
     curl -sSf -o "$1" http://birch.local:7647/root.pem
@@ -165,7 +165,7 @@ def play_first_day(runner: DebianTutorialRunner, steps: list[DocumentedCommand])
                 approval = other_terminal.submit(runner.run_step, next(remaining))
                 output = runner.run_step(step)
                 approval.result()
-            runner.paste(step.machine, output[output.index("sudo test") :])
+            runner.paste(step.machine, output[output.index("sudo sh") :])
             continue
         output = runner.run_step(step)
         if "--for caddy" in step.line:

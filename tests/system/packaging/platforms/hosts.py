@@ -61,8 +61,8 @@ def add_site_and_login(host: SystemdContainer) -> None:
     done = host.run(*CERTMESH, *add)
     # These systems have no sudo.
     lines = done.stdout.replace("sudo ", "")
-    assert "\ntee " in lines, (done.stdout, done.stderr)
-    shell(host, lines[lines.index("\ntee ") :])
+    assert "\nsh " in lines, (done.stdout, done.stderr)
+    shell(host, lines[lines.index("\nsh ") :])
     shell(host, "certmesh ca export >/srv/root.pem")
     host.check_output(*CERTMESH, "ssh", "enable", "--allow", "root=admins,ops", "--yes")
     host.check_output(*CERTMESH, "ssh", "sign", "alice", "/root/alice.pub", "--role", "admins")

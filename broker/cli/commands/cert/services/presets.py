@@ -5,8 +5,9 @@ import functools
 import hashlib
 import os
 import re
+import shlex
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import resources
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -15,7 +16,12 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import proxy_advice, server_config, virtual_hosts
+from broker.cli.commands.cert.services import (
+    proxy_advice,
+    server_config,
+    setup_script,
+    virtual_hosts,
+)
 from broker.cli.node.system_tools import TOOL_PATH
 from broker.common.deploy import units
 from broker.common.deploy.service import ServiceDescription
@@ -53,6 +59,11 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     unit: str
     probe: str
     setup: str = ""
+    before_setup: str = ""
+    after_setup: str = ""
+    setup_restarts: bool = False
+    files: tuple[str, ...] = ()
+    links: tuple[str, ...] = ()
     effect: str = ""
     command: str = ""
     restart: bool = False
@@ -98,14 +109,13 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return replace(config, probes=probes or (self._choose_probe(),))
 
     def _choose_directory(self, label: str) -> str:
-        """Return the default directory, unless the service has or expects files in the former."""
+        """Return the default directory, unless the former is in use or the host's paths differ."""
+        directory = self.directory.format(label=label)
         if former := self.former_directory.format(label=label):
-            files = []
-            with contextlib.suppress(OSError):
-                files = server_config.read(Path(self.config_file))
-            if os.path.lexists(former) or server_config.locate(files, re.escape(f"{former}/")):
+            is_in_use = os.path.lexists(former) or self.locate_file(f"{former}/")
+            if is_in_use or not Path(directory).parents[1].is_dir():
                 return former
-        return self.directory.format(label=label)
+        return directory
 
     def _fill_in_reload(self, config: ServiceDescription) -> ServiceDescription:
         if not self.command:
@@ -139,6 +149,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             "directory": config.place,
             "unit": config.unit or self.unit,
             "config_dir": self.config_dir,
+            "config_file": self.config_file,
             "port": port,
             "name": next(filter(is_dns_name, dns_names), config.label),
             "site": dns_names[0],
@@ -150,7 +161,8 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             settings = self.settings.format(**values)
             where = self._choose_advice(dns_names, port)
             return Instructions(where.format(**values), settings=settings)
-        if self.config_file and (conflict := self._find_conflict(config, dns_names, port)):
+        paths = self._list_changed_paths(config.label, values)
+        if conflict := self._find_obstacle(config, dns_names, port, paths):
             where, site_lines = self._plan_edit(dns_names, port, endpoints)
             settings = self.settings.format(**values)
             return Instructions(where.format(**values), "", settings, site_lines, conflict)
@@ -162,13 +174,33 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.own_file:
             own_file = self._get_own_file(config.label)
             values.update(own_file=own_file, unless_written=_format_guard(own_file))
-        shell, setup = "a shell", self.setup.format(**values)
-        if not shutil.which("sudo", path=TOOL_PATH):
-            setup = re.sub(r"(?m)^sudo -iu (\S+)", r"runuser -u \1 --", setup)
-            shell, setup = "a root shell", re.sub(r"(?m)^sudo ", "", setup)
+        shell, setup = self._render_setup(config.unit or self.unit, paths, values)
         return Instructions(
             f"Paste these lines into {shell}. {self.effect.format(**values)}", setup, settings
         )
+
+    def _render_setup(
+        self, unit: str, paths: Sequence[str], values: Mapping[str, object]
+    ) -> tuple[str, str]:
+        """Return the kind of shell to paste into, and the commands."""
+        setup = setup_script.render(
+            self.setup.format(**values),
+            [shlex.quote(path) if path.startswith("/") else path for path in paths],
+            unit,
+            restart=self.restart or self.setup_restarts,
+            before=self.before_setup.format(**values),
+            after=self.after_setup.format(**values),
+        )
+        if shutil.which("sudo", path=TOOL_PATH):
+            return "a shell", f"sudo {setup}"
+        return "a root shell", setup
+
+    def _list_changed_paths(self, label: str, values: Mapping[str, object]) -> list[str]:
+        """Return what the setup changes. Writing to a symbolic link changes its target."""
+        files = [str(self._get_own_file(label))] if self.own_file else []
+        files += (file.format(**values) for file in self.files)
+        targets = [os.path.realpath(file) for file in files if os.path.islink(file)]  # noqa: PTH114 (it never raises)
+        return [*files, *targets, *(link.format(**values) for link in self.links)]
 
     def list_names_without_site(self, names: Sequence[str]) -> list[str]:
         """Return the DNS names that a web server's configuration is known not to mention."""
@@ -237,6 +269,15 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return True
         return bool(server_config.locate(files, self.conflict.replace("{port}", str(port))))
 
+    def _find_obstacle(
+        self, config: ServiceDescription, names: Sequence[str], port: int, paths: Sequence[str]
+    ) -> str:
+        """Return why this host gets no setup, or ""."""
+        if self.config_file and (conflict := self._find_conflict(config, names, port)):
+            return conflict
+        missing = setup_script.find_missing_directory(paths)
+        return f"This host has no directory {missing}" if missing else ""
+
     def _find_conflict(self, config: ServiceDescription, names: Sequence[str], port: int) -> str:
         """Return why the sample may not be safe here, or "". A stopped server counts too."""
         try:
@@ -300,8 +341,8 @@ def _format_guard(path: Path) -> str:
     try:
         digest = hashlib.sha256(path.read_bytes()).hexdigest()
     except OSError:
-        return f"sudo test -e {path} ||"
-    return f"sudo sha256sum {path} | grep -qv ^{digest[:16]} ||"
+        return f"test -e {path} ||"
+    return f"sha256sum {path} | grep -qv ^{digest[:16]} ||"
 
 
 def _inspect_unit(name: str) -> units.Unit:

@@ -10,17 +10,23 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from broker.cli.commands.cert.services import output, presets
+from broker.cli.commands.cert.services import output, presets, setup_script
 from broker.cli.context import CLIContext
 from broker.common.deploy.service import ServiceDescription
 from broker.common.host import distro, listeners
 from broker.wire.deployments import DeploymentReport
+from tests.support.services.stand_in_systemd import StandInSystemd
 
 INCLUDES = {
     "nginx": "http { include sites/*; }",
     "apache": "<IfModule ssl_module>\nListen 443\n</IfModule>\nIncludeOptional sites/*.conf",
     "mosquitto": "include_dir sites",
 }
+
+
+@pytest.fixture(autouse=True)
+def host_has_the_servers_directories(monkeypatch):
+    monkeypatch.setattr(setup_script, "find_missing_directory", lambda _paths: None)
 
 
 @pytest.fixture
@@ -53,10 +59,10 @@ def instruct(tmp_path, bound):  # noqa: ARG001 (hides this machine's ports)
         ("mosquitto", "persistence true"),
     ],
 )
-def test_sample_for_a_free_port_and_name_publishes_and_starts_nothing(instruct, program, site):
+def test_sample_for_a_free_port_and_name_publishes_nothing(instruct, program, site):
     printed = instruct(program, site)
     assert ("/tls/" in printed.setup, printed.settings) == (True, "")
-    for harmful in ("/var/www", ":8080", " restart ", " reload-or-restart "):
+    for harmful in ("/var/www", ":8080"):
         assert harmful not in printed.setup
 
 
@@ -141,20 +147,28 @@ def test_commands_use_sudo_only_if_it_is_installed(tmp_path, monkeypatch):
     monkeypatch.setattr(presets, "TOOL_PATH", str(tmp_path))
     loaded = presets.load("debian")
     assert "sudo" not in str([*map(print_for, loaded.values())])
-    assert print_for(loaded["postgresql"]).setup.startswith("runuser -u postgres -- psql")
+    assert print_for(loaded["postgresql"]).setup.startswith("sh ")
     (tmp_path / "sudo").touch(0o755)
     assert print_for(loaded["postgresql"]).setup.startswith("sudo ")
 
 
-@pytest.mark.parametrize("label", ["new", "deployed", "configured"])
-def test_mosquitto_keeps_the_former_directory_only_where_it_is_used(tmp_path, label):
+@pytest.mark.parametrize("name", ["mosquitto", "mariadb", "slapd"])
+@pytest.mark.parametrize("label", ["new", "deployed", "configured", "foreign"])
+def test_former_directory_is_kept_where_it_is_used_or_the_servers_is_missing(
+    tmp_path, monkeypatch, name, label
+):
+    monkeypatch.setattr(presets, "_inspect_unit", lambda _name: None)
+    preset = presets.load("debian")[name]
+    own = tmp_path / preset.directory.format(label=label).lstrip("/")
+    if label != "foreign":
+        own.parents[1].mkdir(parents=True)
     (tmp_path / "deployed").mkdir()
     (tmp_path / "main").write_text(f"keyfile {tmp_path}/configured/key.pem")
+    assert preset.former_directory == "/etc/ssl/certmesh/{label}"
     moved = {"former_directory": f"{tmp_path}/{{label}}", "config_file": f"{tmp_path}/main"}
-    config = replace(presets.load("debian")["mosquitto"], **moved).fill_in(
-        ServiceDescription.start(label)
-    )
-    assert config.place == f"{'/etc/mosquitto/certs' if label == 'new' else tmp_path}/{label}"
+    preset = replace(preset, directory=f"{tmp_path}{preset.directory}", **moved)
+    place = preset.fill_in(ServiceDescription.start(label)).place
+    assert place == str(own if label == "new" else tmp_path / label)
 
 
 def run_shell(script):
@@ -162,11 +176,8 @@ def run_shell(script):
 
 
 def paste(setup, directory):
-    """Run a setup's file commands on the configuration in `directory`."""
-    prelude = "".join(f"{name}() {{ :; }}; " for name in ("systemctl", "a2enmod", "a2ensite"))
-    prelude += 'sudo() { "$@"; }; set -e\n'
-    done = run_shell(prelude + setup.replace("/etc/haproxy/haproxy.cfg", f"{directory}/main"))
-    assert done.returncode == 0, done.stderr
+    done = StandInSystemd(directory / "systemd").paste(setup)
+    assert done.stdout.endswith("status 0\n"), done.stderr
 
 
 @pytest.mark.parametrize(
@@ -201,12 +212,6 @@ def test_new_sample_replaces_a_placeholder_only_until_that_is_edited(instruct_be
     path.write_text("mine")
     paste(setup, tmp_path)
     assert path.read_text() == "mine"
-
-
-@pytest.mark.parametrize("name", ["mariadb", "slapd"])
-def test_refused_step_does_not_restart_the_server(name):
-    done = run_shell('sudo() { echo "$1"; false; }\n' + presets.load("debian")[name].setup)
-    assert (done.returncode, len(done.stdout.split())) == (1, 1)
 
 
 @pytest.mark.parametrize("own", [{}, {"pveproxy-ssl.pem": "chain", "pveproxy-ssl.key": "key"}])
@@ -280,7 +285,8 @@ def instruct_beside(tmp_path, bound, monkeypatch):
             (tmp_path / name).parent.mkdir(exist_ok=True)
             (tmp_path / name).write_text(text)
             bound.append(ip_address(0))
-        preset = replace(presets.load("debian")[program], config_file=str(tmp_path / "main"))
+        moved = {"config_file": str(tmp_path / "main"), "config_dir": str(tmp_path)}
+        preset = replace(presets.load("debian")[program], **moved)
         config = ServiceDescription(label, place=f"/tls/{label}", probes=(preset.probe,))
         return preset.build_instructions(config, [f"{label}.lan", f"*.{label}.lan"])
 

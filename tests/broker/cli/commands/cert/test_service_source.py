@@ -276,7 +276,8 @@ def test_another_site_that_reads_the_source_is_no_fault(add, live, nginx, home):
 
 
 def test_postfix_that_reads_the_source_gets_its_commands(add, live, nginx, home, monkeypatch):
-    monkeypatch.setattr(presets, "load", lambda: {"postfix": replace(POSTFIX, settings_file=nginx)})
+    postfix = replace(POSTFIX, settings_file=nginx, files=(str(nginx),))
+    monkeypatch.setattr(presets, "load", lambda: {"postfix": postfix})
     nginx.write_text(f"smtpd_tls_key_file = {live}/privkey.pem")
     done = add("--from", live, "--for", "postfix")
     assert done.status == Exit.ATTENTION
