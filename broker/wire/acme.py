@@ -248,6 +248,7 @@ class RenewalWindow(Reply, frozen=True, tag="renewal-window"):
 
     start: UnixSeconds
     end: UnixSeconds
+    is_revoked: bool = False
 
 
 ACMERequest = (

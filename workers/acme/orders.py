@@ -191,8 +191,11 @@ class OrderHandler:
             "start": format_rfc3339(suggested.start),
             "end": format_rfc3339(suggested.end),
         }
+        # The printed client setups read this extension, because a rollover moves the window too.
+        status = {"revoked": True} if suggested.is_revoked else {}
         return _build_json_response(
-            {"suggestedWindow": window}, headers={"Retry-After": str(RENEWAL_INFO_RETRY_S)}
+            {"suggestedWindow": window, **status},
+            headers={"Retry-After": str(RENEWAL_INFO_RETRY_S)},
         )
 
     async def _load_order(self, signed: VerifiedJWS, order_id: str) -> wire.ACMEOrder:

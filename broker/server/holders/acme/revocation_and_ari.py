@@ -82,6 +82,7 @@ def get_renewal_window(
         return RenewalWindow(
             UnixSeconds(caller.now - 2 * OVERDUE_OFFSET_S),
             UnixSeconds(caller.now - OVERDUE_OFFSET_S),
+            is_revoked=row.state == "revoked",
         )
     lifetime_s = row.not_after - row.not_before
     begin, end = (
