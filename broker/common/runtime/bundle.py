@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 FILE = Path(sys.prefix, "CERTMESH_BUNDLE")
-_SYSTEM_ROOTS = (
+SYSTEM_ROOTS = (
     Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),  # Fedora, RHEL
     Path("/etc/ssl/certs/ca-certificates.crt"),  # Debian, Ubuntu, Arch
     Path("/var/lib/ca-certificates/ca-bundle.pem"),  # SUSE
@@ -30,4 +30,4 @@ def read() -> Bundle | None:
 
 def find_system_roots() -> Path | None:
     """Return the host's file of trusted roots, whose location a bundled OpenSSL does not know."""
-    return next(filter(Path.is_file, _SYSTEM_ROOTS), None)
+    return next(filter(Path.is_file, SYSTEM_ROOTS), None)

@@ -34,7 +34,7 @@ class AcmeClientHost:
             *("etc/nginx/conf.d", "usr/local/share/ca-certificates"),
         ):
             (place / name).mkdir(parents=True)
-        (place / "etc/ssl/certs/ca-certificates.crt").touch()
+        (place / "etc/ssl/certs/ca-certificates.crt").write_text("# no public roots\n")
         self.add_script_to_path("sudo", 'exec env "$@"')
         for stub in ("systemctl", "getent", "sleep", "a2enmod", "a2dismod", "apache2ctl"):
             self.add_script_to_path(stub, "exit 0")
@@ -48,9 +48,9 @@ class AcmeClientHost:
         program.write_text(f"#!/bin/sh\n{script}\n")
         program.chmod(0o755)
 
-    def install_client_wrapper(self, name: str, *options: str) -> None:
-        """Install a wrapper that always runs a client with `options`."""
-        line = f'{find_program_or_skip_test(name)} {" ".join(options)} "$@"'
+    def install_client_wrapper(self, name: str, *options: str, program: str = "") -> None:
+        """Install a wrapper that always runs a client, or another `program`, with `options`."""
+        line = f'{find_program_or_skip_test(program or name)} {" ".join(options)} "$@"'
         if self._bind_mounts:
             mounts = "".join(
                 f"mount --bind {source} {target} && "
@@ -74,6 +74,7 @@ class AcmeClientHost:
         hosts = self.workdir / "etc/hosts"
         hosts.write_text("".join(f"{address} ca.pool.internal\n" for address in addresses))
         self.bind_mount_file("/etc/hosts", hosts)
+        self.install_client_wrapper("curl")
 
     def get_guest_invite_output(self, client: str, label: str, *names: str) -> str:
         """Return the output of `certmesh guest invite --for`, adapted to this machine."""

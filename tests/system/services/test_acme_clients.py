@@ -108,7 +108,7 @@ def test_cert_manager_resources_work_with_its_acme_library(
     """cert-manager passes these values to golang.org/x/crypto/acme."""
     workdir = acme_client_host.workdir
     acme_client_host.install_client_wrapper("x-crypto-acme")
-    acme_client_host.add_script_to_path("kubectl", f"cat >{workdir}/applied.yaml")
+    acme_client_host.add_script_to_path("kubectl", f'[ "$1" = get ] || cat >{workdir}/applied.yaml')
     acme_client_host.run_invite_commands("cert-manager", "k8s", "k8s.home.arpa", "k9s.home.arpa")
     secret, issuer, certificate = yaml.safe_load_all((workdir / "applied.yaml").read_text())
     acme, names = issuer["spec"]["acme"], certificate["spec"]["dnsNames"]

@@ -1,11 +1,14 @@
 """Run the command-line clients' ACME setups repeatedly, and beside a certificate of another CA."""
 
 import re
+import shutil
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from cryptography import x509
 
 from tests.support.faults.real_node import RealNode
 from tests.support.ports import reserve_ports
@@ -18,6 +21,7 @@ from tests.system.services.acme_client_host import (
 )
 
 PORT, OTHER_PORT = reserve_ports(), reserve_ports()
+RECREATED_PORT = reserve_ports()
 pytestmark = [pytest.mark.faults, pytest.mark.mesh]
 
 
@@ -63,10 +67,10 @@ def check_renews_elsewhere(
         other.verify_chain(chain, name)
 
 
-def install_certbot(host: AcmeClientHost) -> Path:
+def install_certbot(host: AcmeClientHost, program: str = "certbot") -> Path:
     home = host.workdir / "etc/letsencrypt"
     options = f"--config-dir {home} --work-dir {host.workdir}/w --logs-dir {host.workdir}/log"
-    host.install_client_wrapper("certbot", options)
+    host.install_client_wrapper("certbot", options, program=program)
     return home
 
 
@@ -87,10 +91,10 @@ def install_uacme(host: AcmeClientHost) -> None:
 
 
 def add_names_and_renew(
-    host: AcmeClientHost, client: str, chain: str, renewal: str, force: str
+    host: AcmeClientHost, client: str, chain: str, renewal: str, force: str, label: str = ""
 ) -> None:
     """Set up a device, add a name, repeat that, set up a second device, and renew the first."""
-    label = client.replace(".", "")
+    label = label or client
     first, second, other = (f"{label}{number}.home.arpa" for number in (1, 2, 3))
     host.run_invite_commands(client, label, first)
     script = host.get_guest_invite_output(client, label, second)
@@ -106,10 +110,17 @@ def add_names_and_renew(
     host.verify_chain(path, first, second)
 
 
-def test_lego_gains_names_and_renews(host: AcmeClientHost) -> None:
-    host.install_client_wrapper("lego")
+@pytest.mark.parametrize(
+    ("program", "version", "force"),
+    [("lego", 4, "--days 999"), ("lego-current", 5, "--renew-force")],
+)
+def test_lego_gains_names_and_renews(
+    host: AcmeClientHost, program: str, version: int, force: str
+) -> None:
+    host.install_client_wrapper("lego", program=program)
     chain = "etc/lego/certificates/{name}.crt"
-    add_names_and_renew(host, "lego", chain, r"^# (sudo .*)", "--days 999 --no-random-sleep")
+    renewal = rf"^# with lego {version}:\n# (sudo .*)"
+    add_names_and_renew(host, "lego", chain, renewal, f"{force} --no-random-sleep", f"l{version}")
 
 
 def test_certbot_gains_names_and_renews(host: AcmeClientHost) -> None:
@@ -127,7 +138,7 @@ def test_dehydrated_gains_names_and_renews_beside_the_users_configuration(
     for path in own:
         path.write_text("# mine\n")
     chain = "var/lib/dehydrated/certmesh-pool-{label}/certs/{name}/fullchain.pem"
-    add_names_and_renew(host, "dehydrated", chain, r"^(sudo .* --cron)$", "--force")
+    add_names_and_renew(host, "dehydrated", chain, r"^# (sudo .* --cron)$", "--force")
     assert [path.read_text() for path in own] == ["# mine\n"] * 2
 
 
@@ -158,7 +169,7 @@ def test_uacme_gains_names_and_renews(host: AcmeClientHost) -> None:
     host.verify_chain(other, "u3.home.arpa")
     (chain,) = workdir.glob("etc/ssl/uacme-certmesh-*/u1.home.arpa/cert.pem")
     before = chain.read_bytes()
-    host.run_shell_script(script.splitlines()[-1].replace(" issue ", " --force issue "))
+    host.run_shell_script(script.splitlines()[-1][2:].replace(" issue ", " --force issue "))
     assert chain.read_bytes() != before
     host.verify_chain(chain, "u1.home.arpa", "u2.home.arpa")
 
@@ -277,25 +288,108 @@ def test_uacme_leaves_another_cas_certificate_for_the_same_name(
     check_renews_elsewhere(host, other_ca, renewal, home / name / "cert.pem", name)
 
 
-@pytest.mark.parametrize(
-    ("client", "chain"),
-    [
-        ("certbot", "etc/letsencrypt/live/{name}/fullchain.pem"),
-        ("dehydrated", "var/lib/dehydrated/certmesh-pool-{label}/certs/{name}/fullchain.pem"),
-    ],
-)
+CHAINS = {
+    "certbot": "etc/letsencrypt/live/{name}/fullchain.pem",
+    "lego": "etc/lego/certificates/{name}.crt",
+    "dehydrated": "var/lib/dehydrated/certmesh-pool-*/certs/{name}/fullchain.pem",
+    "acme.sh": ".acme.sh-certmesh-pool*/{name}_ecc/fullchain.cer",
+    "uacme": "etc/ssl/uacme-certmesh-*/{name}/cert.pem",
+}
+SECOND_VERSIONS = ("certbot-oldest", "lego-current", "dehydrated-current", "acme.sh-current")
+
+
+def install(host: AcmeClientHost, program: str) -> str:
+    """Install one version of a client, and return the client's name."""
+    client = program.partition("-")[0]
+    find_program_or_skip_test("curl")
+    if client == "certbot":
+        install_certbot(host, program)
+    elif client == "uacme":
+        install_uacme(host)
+    else:
+        host.install_client_wrapper("hexdump")
+        host.install_client_wrapper(client, program=program)
+    return client
+
+
+def read_chain(host: AcmeClientHost, client: str, name: str) -> bytes:
+    (path,) = host.workdir.glob(CHAINS[client].format(name=name))
+    host.verify_chain(path, name)
+    return path.read_bytes()
+
+
+def set_up_again(host: AcmeClientHost, client: str, label: str, name: str) -> str:
+    """Run the setup for a new key. That of uacme has new paths, and says what to delete."""
+    script = host.get_guest_invite_output(client, label, name)
+    if client == "uacme":
+        refused = host.try_shell_script(script)
+        assert refused.returncode == 1
+        (old,) = re.findall(r"and delete (\S+)", refused.stderr)
+        shutil.rmtree(old)
+    host.run_shell_script(script)
+    return script
+
+
+@pytest.mark.parametrize("program", [*CHAINS, *SECOND_VERSIONS])
 def test_device_that_is_invited_again_replaces_its_revoked_certificate_once(
-    host: AcmeClientHost, client: str, chain: str
+    host: AcmeClientHost, program: str
+) -> None:
+    client = install(host, program)
+    label = f"again-{program.replace('.', '')}"
+    name = f"{label}.home.arpa"
+    outdated = host.get_guest_invite_output(client, label, name)
+    host.run_shell_script(outdated)
+    revoked = read_chain(host, client, name)
+    host.pool.certmesh("device", "revoke", label, "--yes")
+    assert host.try_shell_script(outdated).returncode != 0
+    script = set_up_again(host, client, label, name)
+    replaced = read_chain(host, client, name)
+    assert replaced != revoked
+    host.run_shell_script(script)
+    assert read_chain(host, client, name) == replaced
+    if client == "certbot":
+        assert len([*host.workdir.glob("etc/letsencrypt/accounts/**/regr.json")]) == 1
+        (line,) = re.findall(r"^# (sudo .*)", script, re.MULTILINE)
+        host.run_shell_script(f"{line} --force-renewal --no-random-sleep-on-renew")
+
+
+def test_clients_replace_the_certificates_of_an_earlier_mesh_at_the_same_address() -> None:
+    programs = ("certbot-oldest", "lego", "dehydrated", "acme.sh", "uacme")
+    with ExitStack() as stack:
+        with run_invited_ca(RECREATED_PORT) as earlier:
+            hosts = {program: stack.enter_context(create_host(earlier)) for program in programs}
+            for number, (program, host) in enumerate(hosts.items()):
+                client = install(host, program)
+                host.run_invite_commands(client, f"d{number}", f"d{number}.home.arpa")
+        with run_invited_ca(RECREATED_PORT) as later:
+            for number, (program, host) in enumerate(hosts.items()):
+                host.pool = later
+                client = install(host, program)
+                set_up_again(host, client, f"d{number}", f"d{number}.home.arpa")
+                read_chain(host, client, f"d{number}.home.arpa")
+
+
+def test_certbot_setup_fails_until_a_revoked_certificate_with_other_names_is_deleted(
+    host: AcmeClientHost,
 ) -> None:
     install_certbot(host)
-    install_dehydrated(host)
-    label, name = f"again-{client}", f"again-{client}.home.arpa"
-    path = host.workdir / chain.format(label=label, name=name)
-    host.run_invite_commands(client, label, name)
-    revoked = path.read_bytes()
-    host.pool.certmesh("device", "revoke", label, "--yes")
-    host.run_invite_commands(client, label, name)
-    replaced = path.read_bytes()
-    assert replaced != revoked
-    host.run_invite_commands(client, label, name)
-    assert path.read_bytes() == replaced
+    host.run_invite_commands("certbot", "renamed", "former.home.arpa")
+    host.pool.certmesh("device", "revoke", "renamed", "--yes")
+    script = host.get_guest_invite_output("certbot", "renamed", "latter.home.arpa")
+    refused = host.try_shell_script(script)
+    assert refused.returncode == 1
+    (command,) = re.findall("certbot delete .*", refused.stderr)
+    host.run_shell_script(f"{command} -n")
+    host.run_shell_script(script)
+
+
+def test_certbot_orders_an_ip_address_if_its_version_can(host: AcmeClientHost) -> None:
+    script = host.get_guest_invite_output("certbot", "address", "10.1.2.3")
+    install_certbot(host, "certbot-oldest")
+    refused = host.try_shell_script(script)
+    assert (refused.returncode, "5.3" in refused.stderr) == (1, True)
+    home = install_certbot(host)
+    host.run_shell_script(script)
+    leaf = x509.load_pem_x509_certificate((home / "live/10.1.2.3/cert.pem").read_bytes())
+    names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    assert [str(name.value) for name in names] == ["10.1.2.3"]

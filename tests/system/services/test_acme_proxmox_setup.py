@@ -74,8 +74,11 @@ def local(host: AcmeClientHost) -> Path:
 
 
 def test_setup_can_be_repeated_and_adds_names(host: AcmeClientHost, local: Path) -> None:
+    chains = []
     for name in ("p1.home.arpa", "p1.home.arpa", "p2.home.arpa"):
         host.run_invite_commands("proxmox", "pve", name)
+        chains.append((local / "pveproxy-ssl.pem").read_text())
+    assert chains[0] == chains[1] != chains[2]
     config = local / "config"
     as_in_web_interface = config.read_text().replace(",domains=p1.home.arpa;", "\nacmedomain0: ")
     config.write_text(as_in_web_interface)

@@ -50,9 +50,11 @@ def host(node: RealNode) -> Iterator[AcmeClientHost]:
 
 
 @contextmanager
-def run_caddy(host: AcmeClientHost, sites: str | None = None) -> Iterator[Path]:
+def run_caddy(
+    host: AcmeClientHost, sites: str | None = None, version: str = "caddy"
+) -> Iterator[Path]:
     """Start Caddy, with a new Caddyfile if `sites` is given, and let `systemctl` reload it."""
-    program, workdir = find_program_or_skip_test("caddy"), host.workdir
+    program, workdir = find_program_or_skip_test(version), host.workdir
     caddyfile, admin = workdir / "etc/caddy/Caddyfile", workdir / "admin.sock"
     if sites is not None:
         caddyfile.write_text(
@@ -61,8 +63,9 @@ def run_caddy(host: AcmeClientHost, sites: str | None = None) -> Iterator[Path]:
             + sites
         )
     admin.unlink(missing_ok=True)
-    host.install_client_wrapper("caddy")
-    host.add_script_to_path("systemctl", f"exec caddy reload --config {caddyfile} --force")
+    host.install_client_wrapper("caddy", program=version)
+    reload = f"exec caddy reload --config {caddyfile} --force"
+    host.add_script_to_path("systemctl", f'[ "$1" != reload ] || {reload}')
     command = [program, "run", "--config", str(caddyfile)]
     with run_server_process(
         ["env", f"HOME={workdir}", f"XDG_DATA_HOME={workdir}", *command], workdir / "log"
@@ -131,7 +134,7 @@ def test_caddy_gains_a_second_name_and_keeps_every_site(host: AcmeClientHost) ->
 
 def test_caddy_gains_a_name_beside_the_snippet_of_an_earlier_release(host: AcmeClientHost) -> None:
     first = invite_caddy(host, "old", "o1.home.arpa")
-    host.run_shell_script(first[: first.index("\nEND\n")] + "\nEND\n")
+    host.run_shell_script(first[: first.index("\nEND\n")] + "\nEND\n)\n")
     settings = "\n".join(re.findall(r"^ {8}(?:dir|trusted_roots|eab) .*", first, re.MULTILINE))
     settings = settings.replace("/etc/caddy/", "/etc/ssl/")
     sites = f"(certmesh) {{\n tls {{\n issuer acme {{\n{settings}\n}}\n}}\n}}\n"
@@ -190,23 +193,29 @@ def test_caddy_renews_by_itself(host: AcmeClientHost) -> None:
         wait_for_certificate(host, "r.home.arpa", first)
 
 
-def test_caddy_advice_for_a_revoked_device_replaces_its_certificate(host: AcmeClientHost) -> None:
-    with run_caddy(host, "") as caddyfile:
-        host.run_shell_script(invite_caddy(host, "lost", "v.home.arpa"))
-        revoked = wait_for_certificate(host, "v.home.arpa")
-        host.pool.certmesh("device", "revoke", "lost", "--yes")
-        script = invite_caddy(host, "found", "v.home.arpa")
+@pytest.mark.parametrize("version", ["caddy", "caddy-current"])
+def test_caddy_advice_for_a_revoked_device_replaces_its_certificate(
+    host: AcmeClientHost, version: str
+) -> None:
+    name = f"v-{version}.home.arpa"
+    with run_caddy(host, "", version) as caddyfile:
+        host.run_shell_script(invite_caddy(host, f"lost-{version}", name))
+        revoked = wait_for_certificate(host, name)
+        host.pool.certmesh("device", "revoke", f"lost-{version}", "--yes")
+        script = invite_caddy(host, f"found-{version}", name)
         refused = host.try_shell_script(script)
         assert refused.returncode == 1
         storage = host.workdir / "caddy"
-        for name in re.findall(r"/\.local/share/caddy/([\w./-]+)", refused.stderr):
-            shutil.rmtree(storage / name)
         (line,) = re.findall(r"^ +(eab .*)", refused.stderr, re.MULTILINE)
         snippet = caddyfile.parent / "certmesh-pool/tls"
         snippet.write_text(re.sub("eab .*", line, snippet.read_text()))
-    with run_caddy(host):
+        half_done = host.try_shell_script(script)
+        assert (half_done.returncode, f"{name}.crt" in half_done.stderr) == (1, True)
+        for path in re.findall(r"/\.local/share/caddy/([\w./-]+)", refused.stderr):
+            shutil.rmtree(storage / path)
+    with run_caddy(host, version=version):
         host.run_shell_script(script)
-        wait_for_certificate(host, "v.home.arpa", revoked)
+        wait_for_certificate(host, name, revoked)
 
 
 def write_traefik_config(host: AcmeClientHost, more: str = "") -> Path:
@@ -223,7 +232,7 @@ def write_traefik_config(host: AcmeClientHost, more: str = "") -> Path:
 
 
 @contextmanager
-def run_traefik(host: AcmeClientHost, *names: str) -> Iterator[None]:
+def run_traefik(host: AcmeClientHost, *names: str, version: str = "traefik") -> Iterator[None]:
     """Serve the user's own site, and these names with the printed resolver."""
     routers = {
         name.partition(".")[0]: {"rule": f"Host(`{name}`)", "service": "ping@internal"}
@@ -232,7 +241,7 @@ def run_traefik(host: AcmeClientHost, *names: str) -> Iterator[None]:
     }
     (host.workdir / "routers.yml").write_text(yaml.safe_dump({"http": {"routers": routers}}))
     option = f"--configFile={host.workdir}/etc/traefik/traefik.yml"
-    with run_server_process([find_program_or_skip_test("traefik"), option], host.workdir / "log"):
+    with run_server_process([find_program_or_skip_test(version), option], host.workdir / "log"):
         eventually(lambda: fetch(host, "own.home.arpa", HTTP).endswith("OK"))
         yield
 
@@ -252,6 +261,27 @@ def test_traefik_gains_a_second_name_keeps_its_site_and_renews(host: AcmeClientH
     config.write_text(before.replace("certificatesDuration: 2160", "certificatesDuration: 8760"))
     with run_traefik(host, "t1.home.arpa"):
         wait_for_certificate(host, "t1.home.arpa", first)
+
+
+def test_traefik_setup_fails_until_a_revoked_devices_storage_is_replaced(
+    host: AcmeClientHost,
+) -> None:
+    config = write_traefik_config(host)
+    host.run_invite_commands("traefik", "t-gone", "t5.home.arpa")
+    with run_traefik(host, "t5.home.arpa", version="traefik-oldest"):
+        revoked = wait_for_certificate(host, "t5.home.arpa")
+        (storage,) = config.parent.glob("*.json")
+        eventually(lambda: '"certificate"' in storage.read_text())
+    host.pool.certmesh("device", "revoke", "t-gone", "--yes")
+    script = host.get_guest_invite_output("traefik", "t-gone", "t5.home.arpa")
+    advice = host.try_shell_script(script).stderr
+    for setting in ("kid", "hmacEncoded", "storage"):
+        assert host.try_shell_script(script).returncode == 1
+        (line,) = re.findall(f" {setting}: .*", advice)
+        config.write_text(re.sub(f" {setting}: .*", line, config.read_text()))
+    host.run_shell_script(script)
+    with run_traefik(host, "t5.home.arpa"):
+        wait_for_certificate(host, "t5.home.arpa", revoked)
 
 
 def test_traefik_with_its_own_resolver_gets_a_certificate_by_the_advice(
@@ -340,6 +370,14 @@ def test_apache_setup_that_does_not_load_is_undone(host: AcmeClientHost) -> None
     assert not [*host.workdir.glob("etc/apache2/sites-*/*")]
 
 
+def test_apache_setup_is_undone_if_the_reload_stops_apache(host: AcmeClientHost) -> None:
+    calls = host.workdir / "calls"
+    host.add_script_to_path("systemctl", f'echo "$1" >>{calls}; [ "$1" != is-active ]')
+    assert host.try_shell_script(invite_apache(host, "dies", "a4.home.arpa")).returncode == 1
+    assert not [*host.workdir.glob("etc/apache2/sites-*/*")]
+    assert calls.read_text().split()[-1] == "restart"
+
+
 def test_apache_name_of_a_revoked_device_gets_a_certificate_by_the_advice(
     host: AcmeClientHost,
 ) -> None:
@@ -354,6 +392,9 @@ def test_apache_name_of_a_revoked_device_gets_a_certificate_by_the_advice(
     (site,) = host.workdir.glob("etc/apache2/sites-available/*")
     (line,) = re.findall("MDExternalAccountBinding .*", result.stderr)
     site.write_text(re.sub("MDExternalAccountBinding .*", line, site.read_text()))
+    (host.workdir / "etc/apache2/md").symlink_to(host.workdir / "md")
+    half_done = host.try_shell_script(script)
+    assert (half_done.returncode, "pubcert.pem" in half_done.stderr) == (1, True)
     (stored,) = re.findall(r"md/domains/\S+", result.stderr)
     shutil.rmtree(host.workdir / stored.replace("NAME", "a3.home.arpa"))
     host.run_shell_script(script)

@@ -5,7 +5,8 @@ need no challenge, so if a client requires a challenge type, the configuration s
 needs no setup. An EAB key can start with a hyphen, which some clients would take for an option.
 
 A setup runs on a machine that is in use, and runs again whenever the device gains a name. It must
-keep the user's configuration, including edits to the sites that an earlier run created.
+keep the user's configuration, including edits to the sites that an earlier run created. It stops
+at its first failed step, and never succeeds while the client keeps a dead certificate of this CA.
 """
 
 import re
@@ -36,11 +37,13 @@ def render_client_config(client: str, setup: ACMEClientConfigParams) -> str:
     lines = [f"# {client} cannot order {', '.join(unsupported)}"] if unsupported else []
     setup = replace(setup, names=tuple(name for name in setup.names if name not in unsupported))
     if setup.names:
+        steps = []
         if client not in CLIENTS_WITH_EMBEDDED_ROOT:
-            lines += shell.render_root_install(setup)
+            steps += shell.render_root_install(setup)
         if client not in CLIENTS_WITHOUT_HOSTS_FILE:
-            lines += shell.render_hosts_file(setup.ca_address)
-        lines += CLIENTS[client](setup)
+            steps += shell.render_hosts_file(setup.ca_address)
+        steps += CLIENTS[client](setup)
+        lines += steps if client in NON_SHELL_CLIENTS else shell.stop_at_first_failure(steps)
     text = "\n".join(lines) + "\n"
     return text.replace("sudo ", "") if client in ROOT_SHELL_CLIENTS else text
 
@@ -85,6 +88,4 @@ NON_SHELL_CLIENTS = frozenset({"home-assistant", "simple-acme"})
 CLIENTS_WITH_EMBEDDED_ROOT = NON_SHELL_CLIENTS | {"cert-manager"}
 CLIENTS_WITHOUT_HOSTS_FILE = CLIENTS_WITH_EMBEDDED_ROOT | {"nginx", "nginx-proxy-manager"}
 CLIENTS_WITHOUT_WILDCARDS = frozenset({"nginx", "nginx-proxy-manager", "proxmox"})
-CLIENTS_WITHOUT_ADDRESSES = frozenset(
-    {"certbot", "home-assistant", "nginx-proxy-manager", "proxmox"}
-)
+CLIENTS_WITHOUT_ADDRESSES = frozenset({"home-assistant", "nginx-proxy-manager", "proxmox"})

@@ -4,8 +4,9 @@ import json
 import re
 import shlex
 from base64 import b64encode
+from urllib.parse import urlsplit
 
-from broker.common.display.acme_client_configs import shell
+from broker.common.display.acme_client_configs import shell, stored_certificates
 from broker.common.display.acme_client_configs.params import (
     PLACEHOLDER_EMAIL,
     ACMEClientConfigParams,
@@ -17,15 +18,24 @@ def render_nginx_proxy_manager(setup: ACMEClientConfigParams) -> list[str]:
     """Configure the certbot in its container, to which it passes `LE_SERVER` as `--server`."""
     directory, ca = "/etc/ssl/certmesh-npm", setup.ca_address
     hosts = [f"{ca.name}:{address}" for address in ca.addresses] if ca.name else []
+    settings = [f"eab-kid = {setup.kid}", f"eab-hmac-key = {setup.key}"]
+    script = rf"""
+install -d {directory}
+{shell.render_bundle(f"{directory}/bundle.pem")}
+if [ -e {directory}/cli.ini ] && ! grep -q {setup.kid} {directory}/cli.ini; then
+  cat >&2 <<'END'
+The key was not changed: Nginx Proxy Manager has one account at this CA, of another device.
+If that device still exists, invite it again with these names. Otherwise, delete its certificates
+in the web interface, and this directory in the container:
+  /etc/letsencrypt/accounts/{urlsplit(ca.directory_url).netloc}
+Then delete {directory}/cli.ini and run this setup again.
+END
+  exit 1
+fi
+{shell.render_private_file(f"{directory}/cli.ini", settings)}
+"""
     return [
-        f"sudo install -d {directory}",
-        f"cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} |",
-        f"  sudo tee {directory}/bundle.pem >/dev/null",
-        f"sudo chmod 644 {directory}/bundle.pem",
-        f"sudo install -m 600 /dev/stdin {directory}/cli.ini <<'END'",
-        f"eab-kid = {setup.kid}",
-        f"eab-hmac-key = {setup.key}",
-        "END",
+        *shell.render_root_script(script),
         "cat <<'END'",
         "# Warning: LE_SERVER is undocumented, and sends EVERY certificate of this installation to",
         "# the mesh, so public ones would no longer renew. For those, see",
@@ -52,6 +62,9 @@ def render_proxmox(setup: ACMEClientConfigParams) -> list[str]:
     """
     key = setup.key.replace("-", "+").replace("_", "/") + "=" * (-len(setup.key) % 4)
     script = rf"""
+{shell.render_trust_store(setup, "Proxmox VE")}
+{stored_certificates.render_functions(setup)}
+{stored_certificates.HAS_NAMES_FUNCTION}
 account=certmesh-{setup.kid} certificate=/etc/pve/local/pveproxy-ssl.pem
 names={shlex.quote(" ".join(setup.names))}
 config=$(pvenode config get)
@@ -83,7 +96,13 @@ pvenode acme account info $account >/dev/null 2>&1 ||
     --directory {setup.ca_address.directory_url} \
     --eab-kid {setup.kid} --eab-hmac-key {key}
 domains=$(echo "$names" | tr ' ' '\n' | grep -vixF "$separate" | paste -sd ';' -)
-pvenode config set --acme "account=$account${{domains:+,domains=$domains}}"
+setting="account=$account${{domains:+,domains=$domains}}"
+if [ "$before" = "$setting" ] && [ -e $certificate ] && ! is_dead $certificate &&
+  has_names {shlex.join(setup.names)}; then
+  echo "$certificate is valid, and has these names"
+  exit 0
+fi
+pvenode config set --acme "$setting"
 pvenode acme cert order --force || {{
   if [ -n "$before" ]; then pvenode config set --acme "$before"
   else pvenode config set --delete acme; fi
@@ -91,7 +110,7 @@ pvenode acme cert order --force || {{
   exit 1
 }}
 """
-    return [*shell.render_trust_store(setup, "Proxmox VE"), *shell.render_root_script(script)]
+    return shell.render_root_script(script)
 
 
 def render_home_assistant(setup: ACMEClientConfigParams) -> list[str]:
@@ -99,6 +118,7 @@ def render_home_assistant(setup: ACMEClientConfigParams) -> list[str]:
         "# Paste into Let's Encrypt app (add-on) > Configuration > Edit in YAML. Start the app,",
         "# and add an automation that starts it nightly; it renews the certificate when due.",
         "# The app has one CA, so this ends the renewal of any certificate that it has now.",
+        "# If it had another key for this CA, reinstall it first, or it keeps the dead account.",
         f"# Your DNS server must resolve {setup.ca_address.host}; see: certmesh acme show",
         "domains:",
         *(f"  - {json.dumps(name)}" for name in setup.names),
@@ -121,6 +141,7 @@ def render_cert_manager(setup: ACMEClientConfigParams) -> list[str]:
     dns_names = [name for name in setup.names if name not in addresses]
     return [
         f"# the cluster's DNS must resolve {setup.ca_address.host}; see: certmesh acme show",
+        *_render_cert_manager_check(setup).splitlines(),
         "kubectl apply -f - <<'END'",
         "apiVersion: v1",
         "kind: Secret",
@@ -150,3 +171,23 @@ def render_cert_manager(setup: ACMEClientConfigParams) -> list[str]:
         *([f"  ipAddresses: {json.dumps(addresses)}"] if addresses else ()),
         "END",
     ]
+
+
+def _render_cert_manager_check(setup: ACMEClientConfigParams) -> str:
+    """Refuse another key's resources, whose account and certificate cert-manager would keep."""
+    resources = (
+        "issuer/certmesh",
+        "certificate/certmesh",
+        "secret/certmesh-account",
+        "secret/certmesh-tls",
+    )
+    return rf"""existing=$(kubectl get --ignore-not-found -o name \
+  {" ".join(resources)})
+kid=$(kubectl get --ignore-not-found issuer/certmesh \
+  -o 'jsonpath={{.spec.acme.externalAccountBinding.keyID}}')
+if [ -n "$existing" ] && [ "$kid" != {setup.kid} ]; then
+  echo "Nothing was changed: this namespace has resources of another device or CA." >&2
+  echo "Use another namespace. Or, if they no longer work, delete them and run this again:" >&2
+  echo "  kubectl delete" $existing >&2
+  exit 1
+fi"""

@@ -2,8 +2,9 @@
 
 import re
 import shlex
+import textwrap
 
-from broker.common.display.acme_client_configs import shell
+from broker.common.display.acme_client_configs import shell, stored_certificates
 from broker.common.display.acme_client_configs.params import LOCAL_EMAIL, ACMEClientConfigParams
 
 NGINX_MODULE = "ngx_http_acme"
@@ -34,7 +35,14 @@ set -- {shlex.join(setup.names)}
 config=$(caddy adapt --adapter caddyfile --config $main 2>/dev/null) || config=
 # print the rest of each JSON member with this key on a line of its own
 members() {{ printf %s "$config" | awk -F "\"$1\":" '{{ for (i = 2; i <= NF; i++) print $i }}'; }}
-if members ca | grep -F '"{url}"' | grep key_id | grep -qv $kid; then
+storage=$(members storage | grep -o '"root":"[^"]*' | head -n 1 | cut -d '"' -f 4)
+storage=${{storage:-/var/lib/caddy/.local/share/caddy}}
+has_other_account() {{
+  members ca | grep -F '"{url}"' | grep key_id | grep -qv $kid ||
+    {{ [ -d "$storage/acme/{account}" ] && ! grep -Rqs $kid /etc/caddy &&
+      ! members key_id | grep -q $kid; }}
+}}
+if has_other_account; then
   cat >&2 <<'END'
 Nothing was changed: Caddy has one account at this CA, and it belongs to another device.
 Find that DEVICE with `certmesh device list`, and give it the names. On the CA:
@@ -49,11 +57,20 @@ END
   exit 1
 fi
 {copy_root}
+{stored_certificates.render_functions(setup)}
+for file in "$storage/certificates/{account}"/*/*.crt; do
+  refuse_dead "$file" "Delete ${{file%/*}}" \
+    "If its device or account was revoked, also delete $storage/acme/{account}" \
+    "Restart Caddy."
+done
 # a running Caddy takes five seconds to notice a change in /etc/hosts
 [ $(($(date +%s) - $(date -r /etc/hosts +%s 2>/dev/null || echo 0))) -gt 5 ] || sleep 5
 port=$(members https_port | grep -o '^[0-9]*') || port=443
 {shell.UNDO_FUNCTIONS}
+was_running=
+! systemctl is-active --quiet caddy || was_running=yes
 advise() {{
+  [ -z "$was_running" ] || systemctl is-active --quiet caddy || systemctl restart caddy || :
   echo "Caddy did not load the change, so it was undone. See: systemctl status caddy"
   [ "$(grep -c '^(certmesh)' $main)" -lt 2 ] ||
     echo "$main has (certmesh) twice. Delete the second one, and any repeated site."
@@ -83,6 +100,7 @@ END
     {{ keep $main; printf '\nimport %s\n' "$dir/*.caddy" >>$main; }}
 done
 systemctl reload caddy
+systemctl is-active --quiet caddy
 finish
 [ -z "$unfinished" ] || {{
   echo "Caddy already has a site for$unfinished, which was left as it is."
@@ -99,23 +117,47 @@ finish
 
 def render_traefik(setup: ACMEClientConfigParams) -> list[str]:
     """Append to Traefik's static configuration, which cannot include another file."""
+    url = setup.ca_address.directory_url
     root, copy_root = shell.render_root_copy(setup, "/etc/traefik")
     script = rf"""
+# an older Traefik does not start with caCertificates
+if traefik version 2>/dev/null | grep -qE '^Version: *v?([12]|3\.[01])\.'; then
+  echo "Nothing was changed. Upgrade Traefik to version 3.2 or later." >&2
+  exit 1
+fi
 {copy_root}
 resolver='certificatesResolvers:
   certmesh:
     acme:
-      caServer: {setup.ca_address.directory_url}
+      caServer: {url}
       caCertificates: [{root}]
       certificatesDuration: 2160
       email: {LOCAL_EMAIL}
-      storage: /etc/traefik/certmesh.json
+      storage: /etc/traefik/certmesh-{setup.kid}.json
       eab:
         kid: {setup.kid}
         hmacEncoded: {setup.key}
       tlsChallenge: {{}}'
 base=/etc/traefik/traefik
-if grep -qs {setup.kid} $base.toml $base.yaml $base.yml; then exit 0; fi
+{stored_certificates.render_functions(setup)}
+if grep -qs {setup.kid} $base.toml $base.yaml $base.yml; then
+  # a resolver keeps the account and certificates in its storage when it gets a new key
+  work=$(mktemp -d); trap 'rm -r "$work"' EXIT
+  for storage in $(grep -hs '^[^#]*storage' $base.toml $base.yaml $base.yml |
+    grep -oE '/[[:alnum:]/._-]+'); do
+    [ -f "$storage" ] || continue
+    for encoded in $(awk -F '"' -v ca={shlex.quote(url.removesuffix("directory"))} '
+      $2 == "uri" {{ ours = index($4, ca) == 1 }}
+      $2 == "certificate" && ours {{ print $4 }}' "$storage"); do
+      echo "$encoded" | base64 -d >"$work/certificate"
+      is_dead "$work/certificate" || continue
+      echo "The setup is not finished: $storage has a certificate that no longer works." >&2
+      echo "Give its resolver a new storage file, restart Traefik, and run this setup again." >&2
+      exit 1
+    done
+  done
+  exit 0
+fi
 # a new file would replace the options or the other file that Traefik uses now
 is_configured_elsewhere() {{
   [ ! -e $base.yml ] || return 1
@@ -126,8 +168,9 @@ is_configured_elsewhere() {{
 if [ -e $base.toml ] || [ -e $base.yaml ] || is_configured_elsewhere ||
   grep -qsiE '^[^#]*certificatesResolvers|^\.\.\.' $base.yml ||
   grep -svE '^[[:space:]]*(#|$)|^---' $base.yml | head -n 1 | grep -q '^[ {{]'; then
-  echo "Nothing was changed. Add this resolver to Traefik's configuration, under another name" >&2
-  printf 'and with another storage file if its name is taken:\n%s\n' "$resolver" >&2
+  echo "Nothing was changed. Add this resolver to Traefik's configuration, in place of that" >&2
+  echo "of a revoked device, or under another name if its name is taken:" >&2
+  echo "$resolver" >&2
   exit 1
 fi
 umask 022
@@ -145,7 +188,17 @@ def render_apache(setup: ACMEClientConfigParams) -> list[str]:
     script = rf"""
 umask 022
 # Apache has one list of roots for all CAs
-cat /etc/ssl/certs/ca-certificates.crt {setup.root_certificate_path} >{bundle}
+if [ ! -d /etc/apache2/sites-available ] || ! command -v a2ensite >/dev/null; then
+{textwrap.indent(shell.render_bundle(shell.BUNDLE_PATH), "  ")}
+  cat >&2 <<'END'
+No site was changed, because this Apache has no a2ensite. Load the modules ssl and md, add these
+settings, and reload Apache now, a minute later and every night:
+MDCACertificateFile {shell.BUNDLE_PATH}
+{_render_apache_domain(setup, " ".join(setup.names))}
+END
+  exit 1
+fi
+{shell.render_bundle(bundle)}
 names= taken=
 # the names that Apache manages, each with the ID of its key
 managed=$(grep -Rhs '' /etc/apache2/*-enabled | tr -d '<>"\r' | awk '
@@ -168,17 +221,18 @@ Then restart Apache, reload it a minute later, and run this setup again.
 END
   exit 1
 }}
+{stored_certificates.render_functions(setup)}
+for stored in /etc/apache2/md/domains/*; do
+  ! grep -qsF {shlex.quote(setup.ca_address.directory_url)} "$stored/md.json" ||
+    refuse_dead "$stored/pubcert.pem" "Delete $stored" \
+      "Restart Apache, and reload it a minute later."
+done
 set -f; set -- $names; set +f
 [ $# != 0 ] || {{ echo "Apache already manages these names"; exit 0; }}
 site=zz-certmesh-$(echo "$1" | tr '*:' __)
 file=/etc/apache2/sites-available/$site.conf
 settings="MDCACertificateFile {bundle}
-<MDomainSet $*>
-    MDCertificateAuthority {setup.ca_address.directory_url}
-    MDExternalAccountBinding {setup.kid} {setup.key}
-    MDCertificateAgreement accepted
-    MDContactEmail {LOCAL_EMAIL}
-</MDomainSet>
+{_render_apache_domain(setup, "$*")}
 # for an existing site, remove its certificate files and keep only: SSLEngine on
 <VirtualHost *:443>
     ServerName $1
@@ -206,14 +260,24 @@ done
 apache2ctl configtest
 restarted=yes
 systemctl restart apache2
+# Apache loads new certificates on reload, so reload it now and every night
+sleep 10; systemctl reload apache2
+sleep 1; systemctl is-active --quiet apache2
 finish
 echo "the site is in $file"
-# Apache loads new certificates on reload, so reload it now and every night
 [ -e /etc/cron.d/certmesh-apache ] ||
   echo '30 4 * * * root systemctl reload apache2' >/etc/cron.d/certmesh-apache
-sleep 10; systemctl reload apache2
 """
     return shell.render_root_script(script)
+
+
+def _render_apache_domain(setup: ACMEClientConfigParams, names: str) -> str:
+    return f"""<MDomainSet {names}>
+    MDCertificateAuthority {setup.ca_address.directory_url}
+    MDExternalAccountBinding {setup.kid} {setup.key}
+    MDCertificateAgreement accepted
+    MDContactEmail {LOCAL_EMAIL}
+</MDomainSet>"""
 
 
 def render_nginx(setup: ACMEClientConfigParams) -> list[str]:
@@ -254,15 +318,25 @@ END
     exit 1
   fi
 done
+{stored_certificates.render_functions(setup)}
+for state in $(grep -s '' $file | tr -d ';' |
+  awk -v ca={shlex.quote(setup.ca_address.directory_url)} '
+    $1 == "uri" {{ ours = $2 == ca }} $1 == "state_path" && ours {{ print $2 }}'); do
+  for stored in "$state"/*.crt; do
+    refuse_dead "$stored" "Empty $state, and restart nginx." \
+      "If that issuer's device is gone, first delete the issuer and its servers in $file"
+  done
+done
 [ -n "$names" ] || {{ echo "$file already has these names"; exit 0; }}
 if [ -z "$issuer" ]; then
+  [ -d /var/cache/nginx ] || install -d -m 755 /var/cache/nginx
   issuer=certmesh
   [ ! -e $file ] || issuer=certmesh_{setup.kid}
   settings="acme_issuer $issuer {{
     uri {setup.ca_address.directory_url};
     ssl_trusted_certificate {root};
     external_account_key {setup.kid} data:{setup.key};
-    state_path /var/cache/nginx/acme-$issuer;
+    state_path /var/cache/nginx/acme-certmesh-{setup.kid};
     accept_terms_of_service;
 }}"
 fi
@@ -276,7 +350,9 @@ server {{
     ssl_certificate_cache max=2;
 }}{challenge_server if setup.needs_challenge else ""}"
 {shell.UNDO_FUNCTIONS}
+reloaded=
 advise() {{
+  [ -z "$reloaded" ] || systemctl reload-or-restart nginx || :
   printf 'The change did not fit, so it was undone. Add these settings:\n%s\n' "$settings"
 }}
 count_conflicts() {{ nginx -t 2>&1 | grep -c 'conflicting server name' || :; }}
@@ -292,7 +368,10 @@ keep $file
 printf '\n%s\n' "$settings" >>$file
 nginx -t
 [ "$(count_conflicts)" = "$before" ]
+systemctl is-active --quiet nginx || {{ echo "nginx is not running. Start it." >&2; exit 1; }}
+reloaded=yes
 systemctl reload nginx
+sleep 1; systemctl is-active --quiet nginx
 finish
 echo "the server is in $file"
 """

@@ -2,7 +2,9 @@
 
 from broker.common.display.acme_address import CAAddress
 from broker.common.display.acme_client_configs.params import ACMEClientConfigParams
+from broker.common.runtime.bundle import SYSTEM_ROOTS
 
+BUNDLE_PATH = "/etc/ssl/certmesh-bundle.pem"
 UNDO_FUNCTIONS = r"""# if a step fails, put back every file that was changed
 saved=$(mktemp -d); : >"$saved/undo"
 on_failure() { echo "$1" | cat - "$saved/undo" >"$saved/next"; mv "$saved/next" "$saved/undo"; }
@@ -55,17 +57,66 @@ def render_hosts_file(ca: CAAddress) -> list[str]:
     ]
 
 
-def render_trust_store(setup: ACMEClientConfigParams, client: str) -> list[str]:
-    """Return commands that add the root to the system trust store, which some clients require."""
-    return [
-        f"# {client} uses the system trust store",
-        f"# On Fedora and RHEL, instead: sudo trust anchor {setup.root_certificate_path}",
-        (
-            f"sudo install -m 644 {setup.root_certificate_path} "
-            f"/usr/local/share/ca-certificates/certmesh-{setup.mesh}.crt"
-        ),
-        "sudo update-ca-certificates",
-    ]
+def render_bundle(path: str) -> str:
+    """Return root's commands that write the system's roots and those of every mesh to `path`.
+
+    A client applies the bundle to all its CAs, so an incomplete one would end other renewals.
+    """
+    candidates = " \\\n  ".join(map(str, SYSTEM_ROOTS))
+    return rf"""for roots in {candidates} ''; do
+  [ ! -s "$roots" ] || break
+done
+[ -n "$roots" ] || {{
+  echo "The client was not changed, because the system's root certificates were not found." >&2
+  echo "Install the package ca-certificates, and run this setup again." >&2
+  exit 1
+}}
+set -- "$roots"
+for root in /etc/ssl/certmesh-*.pem; do [ "$root" = {BUNDLE_PATH} ] || set -- "$@" "$root"; done
+bundle=$(awk 1 "$@")
+if [ "$bundle" != "$(cat {path} 2>/dev/null)" ]; then
+  printf '%s\n' "$bundle" >{path}.new
+  chmod 644 {path}.new
+  mv {path}.new {path}
+fi"""
+
+
+def render_trust_store(setup: ACMEClientConfigParams, client: str) -> str:
+    """Return root's commands that add the root to the system trust store."""
+    return rf"""# {client} uses the system trust store
+for anchors in /etc/pki/ca-trust/source/anchors /etc/ca-certificates/trust-source/anchors \
+  /etc/pki/trust/anchors /usr/local/share/ca-certificates ''; do
+  [ ! -d "$anchors" ] || break
+done
+[ -n "$anchors" ] || {{
+  echo "{client} was not changed, because the system's trust store was not found." >&2
+  echo "Install the package ca-certificates, and run this setup again." >&2
+  exit 1
+}}
+install -m 644 {setup.root_certificate_path} $anchors/certmesh-{setup.mesh}.crt
+case $anchors in
+  */ca-trust/source/* | */trust-source/*) update-ca-trust ;;
+  *) update-ca-certificates ;;
+esac"""
+
+
+def render_private_file(path: str, lines: list[str]) -> str:
+    """Return root's commands that write a secret, and keep an existing file's owner and inode.
+
+    `install /dev/stdin` would fail under the Rust coreutils if the file exists.
+    """
+    return "\n".join([f"(umask 077; touch {path})", f"cat >{path} <<'END'", *lines, "END"])
+
+
+def stop_at_first_failure(lines: list[str]) -> list[str]:
+    """Put commands in a subshell with `set -e`, which does not close the shell they are pasted in.
+
+    The comments at the end, which say what to do next, stay outside.
+    """
+    end = len(lines)
+    while lines[end - 1].startswith("#"):
+        end -= 1
+    return ["(", "set -e", *lines[:end], ")", *lines[end:]]
 
 
 def render_root_script(script: str) -> list[str]:

@@ -18,7 +18,7 @@ from workers.shared.peers.external_post import build_tls_context
 @pytest.fixture(autouse=True)
 def roots(tmp_path, monkeypatch):
     monkeypatch.setattr(bundle, "FILE", tmp_path / "bundle")
-    monkeypatch.setattr(bundle, "_SYSTEM_ROOTS", (tmp_path / "missing", tmp_path / "roots.pem"))
+    monkeypatch.setattr(bundle, "SYSTEM_ROOTS", (tmp_path / "missing", tmp_path / "roots.pem"))
     bundle.FILE.write_text("2 2030-01-15\n")
     (tmp_path / "roots.pem").write_text(TLSServerTestCA().root_pem)
     return tmp_path / "roots.pem"

@@ -6,7 +6,6 @@ The client-specific checks cover the configurations that no test can run with th
 import base64
 import json
 import re
-import shlex
 import subprocess
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from msgspec.structs import replace
 from broker.common.display.acme_address import CAAddress
 from broker.common.display.acme_client_configs import (
     CLIENTS,
+    CLIENTS_WITH_EMBEDDED_ROOT,
     NON_SHELL_CLIENTS,
     render_client_config,
     render_client_file,
@@ -24,6 +24,7 @@ from broker.common.display.acme_client_configs import (
 )
 from broker.common.display.acme_client_configs.params import ACMEClientConfigParams
 from broker.common.errors import SettingsError
+from broker.common.runtime.bundle import SYSTEM_ROOTS
 from broker.common.settings.loading import parse_settings
 
 WEB = "web.home.arpa"
@@ -42,7 +43,7 @@ def run_with_stubs(tmp_path: Path, client: str, *programs: str) -> list[list[str
     for name in programs:
         (tmp_path / name).write_text(f'#!/bin/sh\necho {name} "$@" >>calls\n')
         (tmp_path / name).chmod(0o755)
-    script = re.sub(r"(?<![\w.])/(etc|usr)/", r"\1/", render_client_file(client, SETUP))
+    script = re.sub(r"(?<![\w.])/(etc|usr|var)/", r"\1/", render_client_file(client, SETUP))
     prelude = "PATH=$PWD:$PATH\ngetent() { :; }\nalias update-ca-certificates=:\n"
     subprocess.run(["sh", "-eu"], input=prelude + script, text=True, cwd=tmp_path, check=True)
     return [line.split() for line in (tmp_path / "calls").read_text().splitlines()]
@@ -97,7 +98,7 @@ def test_nginx_script_takes_its_resolver_from_resolv_conf(
 ) -> None:
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc/resolv.conf").write_text(resolv_conf)
-    run_with_stubs(tmp_path, "nginx", "nginx", "systemctl")
+    run_with_stubs(tmp_path, "nginx", "nginx", "systemctl", "sleep")
     written = tmp_path / "etc/nginx/conf.d"
     assert (written / "certmesh-resolver.conf").read_text() == f"resolver {resolver};\n"
     assert f"server_name {WEB} 10.0.0.5;" in (written / "zz-certmesh.conf").read_text()
@@ -121,9 +122,7 @@ def test_client_config_includes_a_challenge_solver_only_if_a_challenge_is_needed
 
 def test_key_that_starts_with_a_hyphen_is_not_taken_for_an_option() -> None:
     assert KEY.startswith("-")
-    assert f"--eab-hmac-key={KEY}" in shlex.split(
-        render_client_config("certbot", SETUP), comments=True
-    )
+    assert f"--eab-hmac-key={KEY}" in render_client_config("certbot", SETUP).split()
     assert f'--eab-key "\\"{KEY}\\"" ' in render_client_config("simple-acme", SETUP)
     key = yaml.safe_load(render_client_config("home-assistant", SETUP))["eab_hmac_key"]
     assert (key[0], base64.urlsafe_b64decode(f"{key}=")) == ("+", SECRET)
@@ -158,12 +157,94 @@ def test_invalid_public_url_is_rejected(url: str) -> None:
         parse_settings({"acme": {"url": url}}, "test")
 
 
-def test_certbot_script_configures_the_renewal_service_of_each_package(tmp_path: Path) -> None:
-    script = render_client_file("certbot", SETUP)
-    loop = script[script.index("for unit") : script.index("systemctl daemon-reload")]
-    subprocess.run(["sh", "-ec", loop.replace("/etc/systemd/system", str(tmp_path))], check=True)
+def paste(root: Path, client: str, **programs: str) -> subprocess.CompletedProcess[str]:
+    """Run a setup as a pasted one runs, without `set -e`, and with `root` as root directory."""
+    for directory in ("bin", "etc/ssl"):
+        (root / directory).mkdir(parents=True, exist_ok=True)
+    stubs = {"sudo": 'exec env "$@"', "getent": "", "systemctl": "", client: f">{root}/ran"}
+    for name, body in (stubs | programs).items():
+        (root / "bin" / name).write_text(f"#!/bin/sh\n{body}\n")
+        (root / "bin" / name).chmod(0o755)
+    text = re.sub(r"(?<![\w.])/(etc|usr|var)/", rf"{root}/\1/", render_client_config(client, SETUP))
+    environment = {"PATH": f"{root}/bin:/usr/bin:/bin", "HOME": str(root)}
+    return subprocess.run(
+        ["sh"], input=text, text=True, env=environment, capture_output=True, check=False
+    )
+
+
+def write_system_roots(root: Path, path: Path = SYSTEM_ROOTS[0]) -> None:
+    roots = root / path.relative_to("/")
+    roots.parent.mkdir(parents=True)
+    roots.write_text("public")
+
+
+@pytest.mark.parametrize("client", sorted(CLIENTS.keys() - CLIENTS_WITH_EMBEDDED_ROOT))
+def test_pasted_setup_stops_at_its_first_failed_step(tmp_path: Path, client: str) -> None:
+    result = paste(tmp_path, client, tee="exit 7")
+    assert (result.returncode, [*tmp_path.glob("etc/*/*")]) == (7, [])
+
+
+@pytest.mark.parametrize("path", SYSTEM_ROOTS)
+def test_certbot_timer_trusts_the_systems_roots_and_every_mesh(tmp_path: Path, path: Path) -> None:
+    write_system_roots(tmp_path, path)
+    (tmp_path / "etc/ssl").mkdir(parents=True, exist_ok=True)
+    (tmp_path / "etc/ssl/certmesh-work.pem").write_text("work\n")
+    for _ in range(2):
+        assert paste(tmp_path, "certbot").returncode == 0
+    bundle = tmp_path / "etc/ssl/certmesh-bundle.pem"
+    assert bundle.read_text() == f"public\n{ADDRESS.root}work\n"
     for unit in ("certbot", "certbot-renew", "snap.certbot.renew"):
-        assert (tmp_path / f"{unit}.service.d/certmesh.conf").read_text().splitlines() == [
-            "[Service]",
-            "Environment=REQUESTS_CA_BUNDLE=/etc/ssl/certmesh-bundle.pem",
-        ]
+        drop_in = tmp_path / f"etc/systemd/system/{unit}.service.d/certmesh.conf"
+        assert drop_in.read_text() == f"[Service]\nEnvironment=REQUESTS_CA_BUNDLE={bundle}\n"
+
+
+@pytest.mark.parametrize("client", ["certbot", "apache", "nginx-proxy-manager", "uacme", "proxmox"])
+def test_setup_changes_no_client_without_the_systems_roots(tmp_path: Path, client: str) -> None:
+    result = paste(tmp_path, client)
+    assert (result.returncode, "ca-certificates" in result.stderr) == (1, True)
+    written = [path.name for path in tmp_path.glob("etc/**/*") if path.is_file()]
+    assert (written, (tmp_path / "ran").exists()) == (["certmesh-home.pem"], False)
+
+
+def test_apache_without_debians_layout_gets_the_settings_to_add(tmp_path: Path) -> None:
+    write_system_roots(tmp_path)
+    result = paste(tmp_path, "apache")
+    assert (result.returncode, (tmp_path / "etc/apache2").exists()) == (1, False)
+    (bundle,) = re.findall("MDCACertificateFile (.*)", result.stderr)
+    assert ADDRESS.root in Path(bundle).read_text()
+
+
+def test_nginx_proxy_manager_refuses_to_swap_the_key_under_an_account(tmp_path: Path) -> None:
+    write_system_roots(tmp_path)
+    settings = tmp_path / "etc/ssl/certmesh-npm/cli.ini"
+    for _ in range(2):
+        assert paste(tmp_path, "nginx-proxy-manager").returncode == 0
+    assert settings.stat().st_mode & 0o777 == 0o600
+    settings.write_text("eab-kid = earlier\n")
+    assert paste(tmp_path, "nginx-proxy-manager").returncode == 1
+    assert settings.read_text() == "eab-kid = earlier\n"
+
+
+@pytest.mark.parametrize(("kid", "is_applied"), [(SETUP.kid, True), ("earlier", False)])
+def test_cert_manager_updates_only_its_own_keys_resources(
+    tmp_path: Path, kid: str, *, is_applied: bool
+) -> None:
+    kubectl = f"case $* in apply*) >{tmp_path}/ran ;; *keyID*) echo {kid} ;; *) echo issuer/x; esac"
+    result = paste(tmp_path, "cert-manager", kubectl=kubectl)
+    assert (result.returncode == 0, (tmp_path / "ran").exists()) == (is_applied, is_applied)
+
+
+def test_setup_orders_nothing_if_the_ca_gives_no_verdict(tmp_path: Path) -> None:
+    write_system_roots(tmp_path)
+    stored = tmp_path / f"etc/letsencrypt/live/{WEB}/cert.pem"
+    stored.parent.mkdir(parents=True)
+    stored.touch()
+    certbot = f'[ "$1" = --help ] || >{tmp_path}/ran'
+    result = paste(tmp_path, "certbot", certbot=certbot, openssl="", curl="printf 'busy 503'")
+    assert (result.returncode, (tmp_path / "ran").exists()) == (1, False)
+    assert "busy 503" in result.stderr
+
+
+def test_traefik_that_would_not_start_with_the_resolver_is_left_alone(tmp_path: Path) -> None:
+    result = paste(tmp_path, "traefik", traefik="echo 'Version:      2.11.2'")
+    assert (result.returncode, (tmp_path / "etc/traefik").exists()) == (1, False)
