@@ -123,6 +123,24 @@ def test_lego_gains_names_and_renews(
     add_names_and_renew(host, "lego", chain, renewal, f"{force} --no-random-sleep", f"l{version}")
 
 
+@pytest.mark.parametrize("first", ["setup", "cron"])
+def test_lego_5_renews_what_lego_4_ordered_once_the_setup_is_repeated(
+    host: AcmeClientHost, first: str
+) -> None:
+    name = f"upgraded-{first}.home.arpa"
+    script = host.get_guest_invite_output("lego", f"upgraded-{first}", name)
+    (line,) = re.findall(r"^# with lego 5:\n# (.*)", script, re.MULTILINE)
+    host.install_client_wrapper("lego")
+    host.run_shell_script(script)
+    host.install_client_wrapper("lego", program="lego-current")
+    if first == "cron":
+        assert host.try_shell_script(line).returncode != 0
+    host.run_shell_script(script)
+    before = read_chain(host, "lego", name)
+    host.run_shell_script(f"{line} --renew-force --no-random-sleep")
+    assert read_chain(host, "lego", name) != before
+
+
 def test_certbot_gains_names_and_renews(host: AcmeClientHost) -> None:
     install_certbot(host)
     chain = "etc/letsencrypt/live/{name}/fullchain.pem"

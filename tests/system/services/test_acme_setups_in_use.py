@@ -484,6 +484,19 @@ def test_nginx_setup_fails_if_a_name_has_the_key_of_a_revoked_device(host: AcmeC
     assert "external_account_key" in result.stderr
 
 
+def test_nginx_setup_fails_while_its_state_has_a_certificate_unknown_to_the_ca(
+    host: AcmeClientHost,
+) -> None:
+    directory = install_nginx(host, {})
+    script = invite_nginx(host, "state", "n6.home.arpa")
+    host.run_shell_script(script)
+    (state,) = re.findall("state_path (.*);", (directory / "conf.d/zz-certmesh.conf").read_text())
+    Path(state).mkdir()
+    shutil.copy(directory / "own.pem", f"{state}/n6.home.arpa.crt")
+    refused = host.try_shell_script(script)
+    assert (refused.returncode, f"Empty {state}" in refused.stderr) == (1, True), refused.stderr
+
+
 @pytest.mark.parametrize("file", ["conf.d/default.conf", "sites-enabled/www"])
 def test_nginx_site_of_the_user_remains_the_default(host: AcmeClientHost, file: str) -> None:
     includes = ["sites-enabled/*"] if file.startswith("sites") else []

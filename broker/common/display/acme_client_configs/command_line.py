@@ -149,18 +149,24 @@ fi
 export {environment}
 help=$(lego run --help)
 set -- {options}
+force=yes
 if [ -e $file ] && [ -e $certificate ] && ! is_dead $certificate &&
   has_names {shlex.join(setup.names)} &&
   ls /etc/lego/accounts/*/{email}/account.json >/dev/null 2>&1; then
   echo "$certificate is valid, and has these names"
-else
-  case $help in
-    *--eab.kid*)
-      lego run "$@" --eab.kid {setup.kid} --eab.hmac {setup.key} \
-        --renew-force --force-cert-domains --ari-disable --no-random-sleep ;;
-    *) lego "$@" --kid {setup.kid} --hmac {setup.key} run ;;
-  esac
+  force=
 fi
+case $help in
+  *--eab.kid*) # run lego 5 in any case, because it does not read an account of lego 4
+    # a failed run leaves a key that was never registered, which lego would try to recover
+    for account in /etc/lego/accounts/*/{email}; do
+      grep -qs '"status"' "$account/account.json" ||
+        rm -f "$account/account.json" "$account/{email}.key"
+    done
+    lego run "$@" --eab.kid {setup.kid} --eab.hmac {setup.key} \
+      --force-cert-domains --ari-disable --no-random-sleep ${{force:+--renew-force}} ;;
+  *) [ -z "$force" ] || lego "$@" --kid {setup.kid} --hmac {setup.key} run ;;
+esac
 for other in /etc/lego/certificates/*.json; do
   [ "$other" = $file ] || ! is_ours "$other" ||
     refuse_dead "${{other%.json}}.crt" \
