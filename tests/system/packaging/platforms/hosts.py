@@ -63,6 +63,10 @@ def add_site_and_login(host: SystemdContainer) -> None:
     lines = done.stdout.replace("sudo ", "")
     assert "\nsh " in lines, (done.stdout, done.stderr)
     shell(host, lines[lines.index("\nsh ") :])
+    add_login(host)
+
+
+def add_login(host: SystemdContainer) -> None:
     shell(host, "certmesh ca export >/srv/root.pem")
     host.check_output(*CERTMESH, "ssh", "enable", "--allow", "root=admins,ops", "--yes")
     host.check_output(*CERTMESH, "ssh", "sign", "alice", "/root/alice.pub", "--role", "admins")
