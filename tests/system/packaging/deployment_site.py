@@ -120,6 +120,19 @@ class Site:
 
         return eventually(check, WAIT_S)
 
+    def wait_for_problem(self, text: str) -> dict[str, Any]:
+        """Wait until the primary reports one problem, whose summary has `text`, and return it."""
+
+        def check() -> dict[str, Any]:
+            (problem,) = self.ask(*PRIMARY, "status")["problems"]
+            assert text in problem["summary"]
+            return problem
+
+        return eventually(check, WAIT_S)
+
+    def wait_until_healthy(self) -> None:
+        eventually(lambda: self.ask(*PRIMARY, "status")["problems"] == [], WAIT_S)
+
     def fetch_dashboard(self) -> str:
         """Log in with a one-time link, and return the text of the overview."""
         url = self.ask(*PRIMARY, "open")["url"]

@@ -22,6 +22,14 @@ def install(site: Site) -> None:
     site.shell(PREPARE)
 
 
+def fetch_serial(site: Site, name: str, port: str) -> str:
+    """Return the serial that a client with the system's roots gets and accepts, or ""."""
+    connect = f"openssl s_client -connect 127.0.0.1:{port} -servername {name}"
+    verify = f"-verify_hostname {name} -verify_return_error"
+    script = f"timeout 20 {connect} {verify} </dev/null | openssl x509 -noout -serial"
+    return site.host.run("sh", "-c", script).stdout.partition("=")[2].strip().lower().lstrip("0")
+
+
 @dataclass(frozen=True)
 class Pebble:
     """One CA. It validates no challenge, so it looks up no name."""
@@ -49,10 +57,11 @@ class Pebble:
             site.write(f"/usr/local/share/ca-certificates/{name}.crt", root)
             site.shell("update-ca-certificates")
 
-    def certbot(self, name: str) -> str:
+    def certbot(self, name: str, *other_names: str) -> str:
         """Get or renew a certificate, and return its directory."""
         self.site.shell(
-            f"REQUESTS_CA_BUNDLE={API_CERTIFICATE} certbot certonly -n --standalone -d {name} "
+            f"REQUESTS_CA_BUNDLE={API_CERTIFICATE} certbot certonly -n --standalone "
+            f"--cert-name {name} -d {','.join((name, *other_names))} "
             "--http-01-port 5002 --agree-tos --register-unsafely-without-email --force-renewal "
             f"--no-random-sleep-on-renew --server https://127.0.0.1:{self.port}/dir"
         )

@@ -46,25 +46,7 @@ def obtain(site):
 
 
 def fetch_serial(site, label):
-    """Return the serial that a client with the system's roots gets and accepts, or ""."""
-    name = f"{label}.example.org"
-    connect = f"openssl s_client -connect 127.0.0.1:{PORTS[label]} -servername {name}"
-    verify = f"-verify_hostname {name} -verify_return_error"
-    script = f"timeout 20 {connect} {verify} </dev/null | openssl x509 -noout -serial"
-    return site.host.run("sh", "-c", script).stdout.partition("=")[2].strip().lower().lstrip("0")
-
-
-def wait_for_problem(site, text):
-    def check():
-        (problem,) = site.ask(*PRIMARY, "status")["problems"]
-        assert text in problem["summary"]
-        return problem
-
-    return eventually(check, WAIT_S)
-
-
-def wait_until_healthy(site):
-    eventually(lambda: site.ask(*PRIMARY, "status")["problems"] == [], WAIT_S)
+    return pebble.fetch_serial(site, f"{label}.example.org", PORTS[label])
 
 
 def test_three_servers_get_their_certificates(site):
@@ -77,7 +59,7 @@ def test_three_servers_get_their_certificates(site):
             site.shell(done.stdout[done.stdout.index("\nsudo ") :])
         eventually(lambda label=label: site.get_deployment(label).get("state") == "served", WAIT_S)
         assert fetch_serial(site, label) == site.get_deployment(label)["serial"]
-    wait_until_healthy(site)
+    site.wait_until_healthy()
     for view in (site.host.check_output(*PRIMARY, "status"), site.fetch_dashboard()):
         assert view.count("from Pebble Intermediate CA") == len(PORTS)
 
@@ -91,7 +73,7 @@ def test_renewal_reaches_every_server(site, is_ca_off):
     for label, earlier in before.items():
         assert site.renew(label) == fetch_serial(site, label) != earlier
     site.host.check_output(*PRIMARY, "up", "--timeout", "3m")
-    wait_until_healthy(site)
+    site.wait_until_healthy()
 
 
 def test_node_and_ca_have_no_key(site):
@@ -121,7 +103,7 @@ def test_clients_keep_a_valid_certificate_through_each_fault(site):
     def expect_refusal(label, cause):
         serial = fetch_serial(site, label)
         assert site.host.run(*MEMBER, "cert", "renew", label).returncode == Exit.FAILED
-        wait_for_problem(site, cause)
+        site.wait_for_problem(cause)
         assert fetch_serial(site, label) == serial != ""
 
     site.shell(f"cp {DNS_FILES}.key /srv/earlier.key")
@@ -141,7 +123,7 @@ def test_clients_keep_a_valid_certificate_through_each_fault(site):
     expect_refusal("www", "does not serve its new certificate")
     site.shell(f"rm {override}; systemctl daemon-reload")
     assert site.renew("www") == fetch_serial(site, "www")
-    wait_until_healthy(site)
+    site.wait_until_healthy()
 
 
 def test_stopped_renewer_causes_one_alert_before_the_expiry(site):
@@ -151,7 +133,7 @@ def test_stopped_renewer_causes_one_alert_before_the_expiry(site):
     (alert,) = eventually(list_alerts, BRIEF_S)
     assert wall_clock_s() < site.get_deployment("old")["not_after"]
     assert alert["event"] == "renewal.failed"
-    problem = wait_for_problem(site, "/srv/lego/certificates/old.example.org.crt")
+    problem = site.wait_for_problem("/srv/lego/certificates/old.example.org.crt")
     assert problem["code"] == "service.source"
 
 
