@@ -97,7 +97,8 @@ def test_problem_shows_in_every_view(
         with monkeypatch.context() as patch:
             patch.setattr(atlas.broker.subsystems.core, "storage", failure)
             update_storage_alert(atlas.broker.subsystems.notifications, Mock(), boottime_ms())
-    assert [n.event for n in list_notifications(atlas)] == [notice.event for notice in notices]
+    at_once = ["problem.raised"] if rule.alert == AlertAfter(0) else [n.event for n in notices]
+    assert [n.event for n in list_notifications(atlas)] == at_once
     if notices:
         return  # the recovery depends on the subject; see ../notifications
     let_time_pass(mesh, rule.alert.delay_s if isinstance(rule.alert, AlertAfter) else 86_400)
