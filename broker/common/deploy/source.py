@@ -26,7 +26,8 @@ from broker.common.errors import FileRejectedError
 CHAIN_BYTES_MAX = 32_768
 """Keeps the root helper's reply within its limit."""
 _CHAIN_HINTS = {
-    "missing_intermediate": "use the file with the whole chain, such as fullchain.pem",
+    "missing_intermediate": "use the file with the whole chain, such as fullchain.pem; "
+    "if a private root signed it directly, give that root with --from-ca",
     "unknown_root": "if it is from a staging server, get one from the production server; "
     "for a private root, give its file with --from-ca",
     "unknown_issuer": "use the file with the whole chain, from a CA that is not a staging server; "

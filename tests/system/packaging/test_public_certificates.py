@@ -143,24 +143,3 @@ def test_removal_deletes_the_kept_keys_and_leaves_the_source(site):
     assert not site.host.path_exists("/etc/certmesh-deploy/old.keys")
     assert not site.host.path_exists("/etc/ssl/certmesh/old")
     assert site.host.path_exists("/srv/lego/certificates/old.example.org.key")
-
-
-def test_clients_get_the_best_certificate_that_certbot_has_had(site):
-    live, archive = (f"/etc/letsencrypt/{part}/www.example.org" for part in ("live", "archive"))
-    site.shell(f"useradd app; chown -R app: {live} {archive}; cp -a {live} /srv/earlier-links")
-    older = fetch_serial(site, "www")
-    pebble.Pebble(site, PRODUCTION).certbot("www.example.org")
-    newer = site.renew("www")
-    assert fetch_serial(site, "www") == newer != older
-
-    site.shell(f"cp -a {live} /srv/newer-links; cp -a /srv/earlier-links/. {live}")
-    assert site.host.run(*MEMBER, "cert", "renew", "www").returncode == Exit.FAILED
-    problem = wait_for_problem(site, "older certificate")
-    assert f"certmesh cert edit www --from {live}/fullchain.pem" in problem["remedy"]
-    assert fetch_serial(site, "www") == newer
-    site.host.check_output(*MEMBER, "cert", "edit", "www", "--from", live)
-    assert fetch_serial(site, "www") == older
-
-    site.shell(f"cp -a /srv/newer-links/. {live}")
-    assert site.renew("www") == fetch_serial(site, "www") == newer
-    wait_until_healthy(site)

@@ -94,8 +94,11 @@ def test_source_that_goes_back_does_not_replace_the_newer_certificate(site):
         site.shell(f"ln -sf ../../archive/{WWW}/{name}1.pem {LIVE}/{name}.pem")
     assert read_source_serial(site) != newer
     assert site.host.run(*MEMBER, "cert", "renew", "www").returncode == Exit.FAILED
-    site.wait_for_problem("older")
+    problem = site.wait_for_problem("older certificate")
     assert pebble.fetch_serial(site, WWW, "443") == newer
+    assert f"certmesh cert edit www --from {LIVE}/fullchain.pem" in problem["remedy"]
+    site.host.check_output(*MEMBER, "cert", "edit", "www", "--from", LIVE)
+    assert pebble.fetch_serial(site, WWW, "443") == read_source_serial(site)
 
     renewed = renew_with_certbot(site, HALF_A_DAY, RETIRED)
     assert site.renew("www") == pebble.fetch_serial(site, WWW, "443") == renewed
