@@ -100,6 +100,8 @@ def test_source_that_goes_back_does_not_replace_the_newer_certificate(site):
     site.host.check_output(*MEMBER, "cert", "edit", "www", "--from", LIVE)
     assert pebble.fetch_serial(site, WWW, "443") == read_source_serial(site)
 
+    # certbot's first run only repairs its links.
+    assert renew_with_certbot(site, USUAL, RETIRED) == newer
     renewed = renew_with_certbot(site, HALF_A_DAY, RETIRED)
     assert site.renew("www") == pebble.fetch_serial(site, WWW, "443") == renewed
     site.wait_until_healthy()
