@@ -112,8 +112,9 @@ def test_name_that_is_dropped_in_the_last_day_does_not_take_the_other_along(site
     site.host.run(*MEMBER, "cert", "renew", "www")
     eventually(lambda: pebble.fetch_serial(site, WWW, "443") == renewed, WAIT_S)
     problem = site.wait_for_problem(RETIRED)
-    assert "cert edit www" in json.dumps(problem)
-    site.host.check_output(*MEMBER, "cert", "edit", "www", "--name", WWW)
+    remedy = f"certmesh cert edit www --remove-name {RETIRED}"
+    assert remedy in problem["remedy"]
+    site.shell(remedy)
     site.wait_until_healthy()
     assert pebble.fetch_serial(site, WWW, "443") == renewed
 
