@@ -61,6 +61,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     setup: str = ""
     before_setup: str = ""
     after_setup: str = ""
+    is_running: str = ""
     setup_restarts: bool = False
     files: tuple[str, ...] = ()
     links: tuple[str, ...] = ()
@@ -190,6 +191,7 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             restart=self.restart or self.setup_restarts,
             before=self.before_setup.format(**values),
             after=self.after_setup.format(**values),
+            is_running=self.is_running,
         )
         if shutil.which("sudo", path=TOOL_PATH):
             return "a shell", f"sudo {setup}"

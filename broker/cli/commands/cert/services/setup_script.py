@@ -10,20 +10,27 @@ from pathlib import Path
 
 _SCRIPT = """\
 sh -eu <<'SETUP'
-{before}# If a step fails or {unit} does not come back, these files are put back as they were.
+{before}# If a step fails or {unit} does not come back, these files are put back.
 set -- {paths}
 exists() {{ [ -e "$1" ] || [ -h "$1" ]; }}
+is_running() {{ systemctl -q is-active {unit}{is_running}; }}
 undo() {{
-  for f; do if exists "$f.old$$"; then mv -f "$f.old$$" "$f"; else rm -f "$f"; fi; done
-  echo "The setup failed, and has been undone. See above, or: journalctl -eu {unit}" >&2
-  [ -z "$applied" ] || {{ systemctl reset-failed {unit} || :; systemctl {revert} {unit}; }}
+  for f; do
+    if exists "$f.old$$"; then mv -f "$f.old$$" "$f"; else rm -f "$f"; fi
+  done
+  echo "The setup failed, and has been undone. See the log of {unit}." >&2
+  [ -n "$applied" ] || return 0
+  systemctl reset-failed {unit} || :
+  systemctl {revert} {unit} || :
+  is_running || echo "{unit} is NOT running. Its earlier files fail too." >&2
 }}
 for f; do ! exists "$f" || cp -a "$f" "$f.old$$"; done
 applied=; umask 022; trap 'undo "$@"' EXIT; trap 'exit 1' HUP INT TERM
 
+# The change:
 {steps}
-if systemctl -q is-active {unit}; then
-  applied=yes; systemctl {apply} {unit}; sleep 2; systemctl -q is-active {unit}
+if is_running; then
+  applied=yes; systemctl {apply} {unit}; sleep 2; is_running
 else echo "{unit} is not running. It will use the change when it starts."; fi
 {after}trap - EXIT; for f; do rm -f "$f.old$$"; done
 SETUP
@@ -31,16 +38,27 @@ SETUP
 
 
 def render(
-    steps: str, paths: Sequence[str], unit: str, *, restart: bool, before: str, after: str
+    steps: str,
+    paths: Sequence[str],
+    unit: str,
+    *,
+    restart: bool,
+    before: str,
+    after: str,
+    is_running: str,
 ) -> str:
-    """Return the command for a root shell. `paths` are shell words for all that `steps` change."""
-    lines = textwrap.wrap(" ".join(paths), 88, break_long_words=False, break_on_hyphens=False)
+    """Return the command for a root shell. `paths` are shell words for all that `steps` change.
+
+    `is_running` is a further test for a server whose unit stays active without it.
+    """
+    lines = textwrap.wrap(" ".join(paths), 70, break_long_words=False, break_on_hyphens=False)
     return _SCRIPT.format(
         before=before,
         paths=" \\\n  ".join(lines),
         steps=steps,
         after=after,
         unit=unit,
+        is_running=f" && {is_running}" if is_running else "",
         apply="restart" if restart else "reload",
         revert="restart" if restart else "reload-or-restart",
     )

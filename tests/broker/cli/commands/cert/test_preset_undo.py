@@ -34,9 +34,11 @@ EMPTY_DIRECTORIES = (
 PROGRAMS = {
     "a2enmod": "ln -sf ../ssl.load ETC/apache2/mods-enabled/",
     "a2ensite": "ln -sf ../sites-available/$2.conf ETC/apache2/sites-enabled/",
-    "runuser": 'case "$*" in *SHOW*) echo ETC/postgresql ;; '
+    "runuser": 'case "$*" in *data_directory) echo ETC/postgresql ;; *SELECT) ;; '
+    "*ssl_cert_file) grep -o /new-tls/fullchain.pem ETC/postgresql/postgresql.auto.conf ;; "
     "*) cat >ETC/postgresql/postgresql.auto.conf ;; esac",
-    "postconf": 'echo "$2" >>ETC/postfix/main.cf',
+    "postconf": '[ "$1" = -M ] || echo "$2" >>ETC/postfix/main.cf',
+    "postfix": ":",
     "dovecot": "echo 2.4.1",
     "certmesh": "touch ETC/trusted",
     "ldapmodify": "cat >ETC/ldap/slapd.d/cn=config.ldif",
@@ -111,7 +113,6 @@ def test_setup_works_twice_leaves_no_copies_and_starts_nothing(etc, name, is_run
     ("name", "program"),
     [
         ("apache", "a2ensite"),
-        ("postgresql", "runuser"),
         ("postfix", "postconf"),
         ("dovecot", "dovecot"),
         ("slapd", "ldapmodify"),
@@ -124,6 +125,41 @@ def test_failed_step_is_undone_without_touching_the_server(etc, name, program):
     before = list_files(etc)
     assert systemd.paste(instruct(name, etc).setup).stdout == "status 7\n"
     assert (list_files(etc), systemd.list_actions()) == (before, [])
+
+
+def test_postgresql_that_ignores_the_reload_is_undone(etc):
+    systemd = start_server(etc)
+    script = PROGRAMS["runuser"].replace("ETC", str(etc))
+    systemd.add_program(
+        "runuser", f'case "$*" in *ssl_cert_file) exec echo old.pem; esac\n{script}'
+    )
+    before = list_files(etc)
+    assert systemd.paste(instruct("postgresql", etc).setup).stdout == "status 1\n"
+    assert list_files(etc) == before
+
+
+def test_stopped_postgresql_is_not_changed_or_started(etc):
+    systemd = start_server(etc)
+    systemd.add_program("runuser", "exit 2")
+    before = list_files(etc)
+    assert "Start postgresql" in systemd.paste(instruct("postgresql", etc).setup).stderr
+    assert (list_files(etc), systemd.list_actions()) == (before, [])
+
+
+def test_postfix_that_ends_behind_its_active_unit_is_undone(etc):
+    systemd = start_server(etc)
+    systemd.add_program("postfix", f"! grep -q . {systemd.directory}/actions")
+    before = list_files(etc)
+    assert systemd.paste(instruct("postfix", etc).setup).stdout == "status 1\n"
+    assert list_files(etc) == before
+
+
+@pytest.mark.parametrize(
+    ("can_start", "is_down"), [("false", True), ("grep -c . actions | grep -q 2", False)]
+)
+def test_undo_says_if_the_server_stays_down(etc, can_start, is_down):
+    done = start_server(etc, can_start=can_start).paste(instruct("mosquitto", etc).setup)
+    assert (done.stdout, "NOT running" in done.stderr) == ("status 1\n", is_down)
 
 
 def test_mariadb_gets_its_old_certificate_back_if_the_root_cannot_be_trusted(etc):
