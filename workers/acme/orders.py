@@ -192,9 +192,8 @@ class OrderHandler:
             "end": format_rfc3339(suggested.end),
         }
         # The printed client setups read this extension, because a rollover moves the window too.
-        status = {"revoked": True} if suggested.is_revoked else {}
         return _build_json_response(
-            {"suggestedWindow": window, **status},
+            {"suggestedWindow": window, "revoked": suggested.is_revoked},
             headers={"Retry-After": str(RENEWAL_INFO_RETRY_S)},
         )
 

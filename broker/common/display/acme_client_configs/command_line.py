@@ -241,6 +241,10 @@ def render_acme_sh(setup: ACMEClientConfigParams) -> list[str]:
 {stored_certificates.render_functions(setup)}
 is_ours() {{ grep -qsxF "Le_API='{url}'" "${{1%.cer}}.conf"; }}
 has_key() {{ grep -rqs "^CA_EAB_KEY_ID.*$2" "$1/ca"; }}
+# acme.sh would retry for minutes if the CA does not answer
+! command -v curl >/dev/null ||
+  curl -gfsS -m 60 -o /dev/null --cacert {setup.root_certificate_path} \
+    {url}
 # a separate configuration keeps this root away from the other CAs of acme.sh
 usual=$HOME/.acme.sh-certmesh-{setup.mesh}
 stem={shlex.quote(f"{setup.names[0]}_ecc/{setup.names[0]}")}

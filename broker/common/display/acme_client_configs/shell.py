@@ -111,12 +111,9 @@ def render_private_file(path: str, lines: list[str]) -> str:
 def stop_at_first_failure(lines: list[str]) -> list[str]:
     """Put commands in a subshell with `set -e`, which does not close the shell they are pasted in.
 
-    The comments at the end, which say what to do next, stay outside.
+    Nothing may follow it, not even a comment, because sudo would read that as a password.
     """
-    end = len(lines)
-    while lines[end - 1].startswith("#"):
-        end -= 1
-    return ["(", "set -e", *lines[:end], ")", *lines[end:]]
+    return ["(", "set -e", *lines, ")"]
 
 
 def render_root_script(script: str) -> list[str]:

@@ -43,8 +43,9 @@ is_dead() {{
   answer=$(curl -gsS -m 60 -w ' %{{http_code}}' --cacert {roots or setup.root_certificate_path} \
     "{url}renewal-info/$(encode "$authority").$(encode "$serial")") || :
   case $answer in
-    *'"revoked"'*' 200' | *urn:ietf:params:acme:*' 404') return 0 ;;
-    *suggestedWindow*' 200') return 1 ;;
+    *'"revoked"'*true*' 200' | *urn:ietf:params:acme:*' 404') return 0 ;;
+    *'"revoked"'*false*' 200') return 1 ;;
+    *suggestedWindow*' 200') answer="its certmesh is too old, so upgrade it" ;;
   esac
   echo "The CA did not say whether $1 still works: $answer" >&2
   echo "Check it with: certmesh acme show. Then run this setup again." >&2
