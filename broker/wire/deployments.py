@@ -46,10 +46,13 @@ class SourceFault(Body, frozen=True):
     command: ids.Text = ""
 
     @property
+    def remedy(self) -> str:
+        return f"{self.advice}, run sudo {self.command}" if self.command else self.advice
+
+    @property
     def text(self) -> str:
         """The whole fault as one sentence, for logs, alerts and older releases."""
-        remedy = f"{self.advice}, run sudo {self.command}" if self.command else self.advice
-        return "; ".join(filter(None, (self.reason, remedy)))
+        return "; ".join(filter(None, (self.reason, self.remedy)))
 
 
 class SourceReport(Body, frozen=True, omit_defaults=True):

@@ -36,10 +36,14 @@ class Source(msgspec.Struct, frozen=True):
 
 
 class MovedSource(msgspec.Struct, frozen=True):
-    """Other files of the same program that have a pair for the same names, and its expiry."""
+    """Other files of the same program that have a pair for the service, and its expiry.
+
+    `lacks` are the service's names that the pair does not have.
+    """
 
     source: Source
     not_after: int
+    lacks: tuple[str, ...] = ()
 
 
 class Destination(msgspec.Struct, frozen=True):

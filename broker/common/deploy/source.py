@@ -88,8 +88,17 @@ def _require_trusted(source: Source, chain: tuple[bytes, ...]) -> None:
         raise SourceRefusedError(
             "expired" if problem.kind == "validity" else "untrusted",
             f"clients would reject {path}, because {problem.detail}",
-            hint=_CHAIN_HINTS.get(problem.kind, "get a certificate that clients accept"),
+            hint=_advise_on_chain(source, problem.kind),
         )
+
+
+def _advise_on_chain(source: Source, kind: str) -> str:
+    if source.ca and kind in {"missing_intermediate", "unknown_root", "unknown_issuer"}:
+        return (
+            f"use the file with the whole chain up to the root in {source.ca}; certmesh keeps a "
+            "copy of that root, so if it has changed, give it again with cert edit --from-ca"
+        )
+    return _CHAIN_HINTS.get(kind, "get a certificate that clients accept")
 
 
 def list_covered(wanted: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:

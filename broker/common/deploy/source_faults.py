@@ -76,6 +76,8 @@ def describe_overdue(source: Source, not_after: int) -> SourceFault:
 
 def describe_move(label: str, source: Source, moved: MovedSource) -> SourceFault:
     reason = f"its program now renews {moved.source.certificate} instead of {source.certificate}"
+    if moved.lacks:
+        reason += f", without {abbreviate_list(moved.lacks)}"
     return build("moved", reason, "to follow it", format_edit(label, moved.source))
 
 

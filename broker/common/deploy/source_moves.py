@@ -22,7 +22,7 @@ _SUFFIX = re.compile(r"(-\d{4}|_ecc)$")
 
 
 def find(source: Source) -> MovedSource | None:
-    """Return the acceptable pair beside `source` that has all its names and lasts longest."""
+    """Return the acceptable pair beside `source` that has most of its names and lasts longest."""
     found = []
     for other in _list_neighbors(source):
         try:
@@ -31,9 +31,10 @@ def find(source: Source) -> MovedSource | None:
             if source_faults.describe_error(error).cause == "slow":
                 break
             continue
-        if not reader.list_uncovered(source.names, pair.names):
-            found.append(MovedSource(other, pair.not_after))
-    return max(found, key=lambda moved: moved.not_after, default=None)
+        lacks = tuple(reader.list_uncovered(source.names, pair.names))
+        if not lacks or lacks != source.names:
+            found.append(MovedSource(other, pair.not_after, lacks))
+    return max(found, key=lambda moved: (-len(moved.lacks), moved.not_after), default=None)
 
 
 def _list_neighbors(source: Source) -> list[Source]:

@@ -22,6 +22,7 @@ FILE_BYTES_MAX = 16 << 20
 """Leaves room for over a thousand sites with Traefik's default of RSA 4096."""
 _MATCHES_MAX = 32
 """Bounds the chains to verify."""
+_NAMES_SHOWN = 20
 _WAIT_HINT = "Traefik saves a certificate once a router with a certResolver has obtained it"
 
 
@@ -53,17 +54,18 @@ def choose(
     found = list(_iter_certificates(_decode(content, path), path))
     if not found:
         raise FileRejectedError(f"{path} has no certificate yet", hint=_WAIT_HINT)
+    offered = abbreviate_list(sorted({name for one in found for name in one.names}), _NAMES_SHOWN)
     if not names and len({frozenset(one.names) for one in found}) > 1:
-        offered = sorted({name for one in found for name in one.names})
         raise FileRejectedError(
             f"{path} has the certificates of several sites",
-            hint=f"choose with --name from {abbreviate_list(offered)}",
+            hint=f"choose with --name from {offered}",
         )
     names = names or found[0].names
     matches = [one for one in found if any(is_covered(name, one.names) for name in names)]
     if not matches:
         raise FileRejectedError(
-            f"{path} has no certificate for {abbreviate_list(list(names))}", hint=_WAIT_HINT
+            f"{path} has no certificate for {abbreviate_list(list(names))}",
+            hint=f"{_WAIT_HINT}; so far it has {offered}",
         )
     return max(matches[-_MATCHES_MAX:], key=lambda one: _rank(one, names, roots, now))
 

@@ -112,7 +112,7 @@ def test_name_that_is_dropped_in_the_last_day_does_not_take_the_other_along(site
     site.host.run(*MEMBER, "cert", "renew", "www")
     eventually(lambda: pebble.fetch_serial(site, WWW, "443") == renewed, WAIT_S)
     problem = site.wait_for_problem(RETIRED)
-    remedy = f"certmesh cert edit www --remove-name {RETIRED}"
+    remedy = f"certmesh cert edit www --from {LIVE}/fullchain.pem"
     assert remedy in problem["remedy"]
     site.shell(remedy)
     site.wait_until_healthy()

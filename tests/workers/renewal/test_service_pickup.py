@@ -302,3 +302,21 @@ def test_program_that_renews_elsewhere_is_found_and_not_blamed(site, old, new, d
     fault = site.harness.report.source.fault
     assert (fault.cause, site.has(first)) == ("moved", True)
     assert fault.command.split() == ["certmesh", "cert", "edit", "wiki", *moved.options]
+
+
+def test_move_that_drops_a_name_is_found_and_names_the_loss(site):
+    def write(directory, issued):
+        saved = issued.save(site.home / "letsencrypt")
+        shutil.copytree(Path(saved.key).parent, site.home / directory)
+        files = (site.home / directory / name for name in ("fullchain.pem", "privkey.pem"))
+        return Source(*map(str, files), (NAME, "old.example.org"))
+
+    site.source = write(f"live/{NAME}", site.ca.issue(NAME, "old.example.org"))
+    site.run()
+    site.wait(DAY_S, DAY_S)
+    moved = write(f"live/{NAME}-0001", site.ca.issue())
+    shutil.rmtree(site.home / "live" / NAME)
+    site.run(renew=True)
+    fault = site.harness.report.source.fault
+    assert (fault.cause, moved.certificate in fault.command) == ("moved", True)
+    assert "old.example.org" in fault.reason

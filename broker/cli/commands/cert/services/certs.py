@@ -45,7 +45,7 @@ from broker.common.runtime.exit_codes import Exit
 from broker.common.runtime.files import ensure_private_directory, write_atomic_keep_group_read
 from broker.common.text import abbreviate_list
 from broker.wire.console_api import CertificateView
-from broker.wire.deployments import DeploymentReport, judge_report
+from broker.wire.deployments import DeploymentReport, SourceFault, judge_report
 from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
 
@@ -229,6 +229,8 @@ def build_incomplete_error(
     ctx: CLIContext, summary: str, status: ServiceStatus | None
 ) -> ConflictError:
     """Build the error for a request that failed or timed out."""
+    if status is not None and (fault := _get_source_fault(status.report)):
+        return ConflictError(f"{summary}: {fault.reason}", hint=fault.remedy)
     detail = (status and status.report.detail) or "no response from the node yet"
     if status is not None and status.awaits_approval:
         hint = "after the approval, this host finishes by itself; check with"
@@ -239,6 +241,10 @@ def build_incomplete_error(
     if status is not None and status.hint:
         detail, hint = detail.removesuffix(f" ({status.hint})"), f"{status.hint}; {hint}"
     return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
+
+
+def _get_source_fault(report: DeploymentReport) -> SourceFault | None:
+    return report.source.fault if report.source else None
 
 
 def renew_service(ctx: CLIContext, label: str, *, wait: bool, dry_run: bool) -> int:
@@ -296,11 +302,17 @@ def _describe_renewal(
     if not wait:
         return f"requested renewal of {label}"
     if after.serial == before.serial and after.differs_from(before.serial, before.chain):
-        return f"{label} has a new chain for {short_serial(after.serial)}, {judge_report(after)}"
-    if source and after.serial == before.serial:
-        return f"{source.certificate} has no new certificate; {label} is {judge_report(after)}"
-    serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
-    return f"{label} renewed: {serials}, {judge_report(after)}"
+        outcome = f"{label} has a new chain for {short_serial(after.serial)}"
+        state = f", {judge_report(after)}"
+    elif source and after.serial == before.serial:
+        outcome = f"{source.certificate} has no new certificate"
+        state = f"; {label} is {judge_report(after)}"
+    else:
+        serials = " -> ".join(short_serial(one.serial) for one in (before, after) if one.serial)
+        outcome = f"{label} renewed: {serials}"
+        state = f", {judge_report(after)}"
+    # A source's fault gets a warning of its own, and says nothing about what is served.
+    return outcome if _get_source_fault(after) else outcome + state
 
 
 def _mention_gained_names(ctx: CLIContext, report: DeploymentReport) -> None:

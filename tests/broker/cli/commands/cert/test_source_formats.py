@@ -110,6 +110,13 @@ def test_traefiks_file_needs_a_name_only_with_several_sites(add, ca, store, cert
     assert certmesh(*words[words.index("cert") :]).status == Exit.OK
 
 
+@pytest.mark.parametrize("options", [(), ("--name", "typo.example.org")])
+def test_error_lists_the_names_in_traefiks_file(add, ca, store, options):
+    names = [f"site{number}.example.org" for number in range(6)]
+    store.write_bytes(encode_traefik_store(a=[ca.issue(name) for name in names]))
+    assert ", ".join(names) in flatten(add("--from", store, *options))
+
+
 MATCHES = {
     "later expiry": lambda ca: (ca.issue(), ca.issue(lifetime_s=80 * DAY_S), 0),
     "not staging": lambda ca: (ca.issue(), PublicCA().issue(lifetime_s=99 * DAY_S), 0),
@@ -175,7 +182,9 @@ def test_private_root_is_kept_until_it_is_unset(add, private, ca, home, certmesh
     assert read_key(home) == renewed.encode_key()
     assert certmesh("cert", "edit", "wiki", "--unset", "from-ca").status != Exit.OK
     ca.issue().save(home / "le")
-    assert certmesh("cert", "renew", "wiki").status == Exit.FAILED
+    refused = certmesh("--json", "cert", "renew", "wiki")
+    assert refused.status == Exit.FAILED
+    assert "cert edit --from-ca" in refused.body["hint"]
     assert certmesh("cert", "edit", "wiki", "--unset", "from-ca").status == Exit.OK
 
 
