@@ -187,7 +187,7 @@ def test_uacme_gains_names_and_renews(host: AcmeClientHost) -> None:
     host.verify_chain(other, "u3.home.arpa")
     (chain,) = workdir.glob("etc/ssl/uacme-certmesh-*/u1.home.arpa/cert.pem")
     before = chain.read_bytes()
-    host.run_shell_script(script.splitlines()[-1][2:].replace(" issue ", " --force issue "))
+    host.run_shell_script(script.splitlines()[-2][2:].replace(" issue ", " --force issue "))
     assert chain.read_bytes() != before
     host.verify_chain(chain, "u1.home.arpa", "u2.home.arpa")
 

@@ -71,7 +71,7 @@ def test_lego_renews_with_its_original_root_after_a_rollover(
     node.certmesh("ca", "rollover", "start", "--passphrase-file", str(tmp_path / "passphrase"))
     eventually(lambda: node.run("ca", "rollover", "finish", "--yes").returncode == 0, within_s=90)
     eventually(lambda: get_listener_issuer(old_root) not in {None, old_issuer}, within_s=90)
-    renewal = text.splitlines()[-1].removeprefix("# ")
+    renewal = text.splitlines()[-2].removeprefix("# ")
     host.run_shell_script(f"{renewal} --days 999 --no-random-sleep")
     host.verify_chain(tmp_path / f"etc/lego/certificates/{WEB}.crt", WEB)
 

@@ -234,15 +234,28 @@ def test_cert_manager_updates_only_its_own_keys_resources(
     assert (result.returncode == 0, (tmp_path / "ran").exists()) == (is_applied, is_applied)
 
 
-def test_setup_orders_nothing_if_the_ca_gives_no_verdict(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("answer", "reason"), [("busy 503", "busy 503"), ('{"suggestedWindow": {}} 200', "too old")]
+)
+def test_setup_orders_nothing_if_the_ca_gives_no_verdict(tmp_path, answer, reason):
     write_system_roots(tmp_path)
     stored = tmp_path / f"etc/letsencrypt/live/{WEB}/cert.pem"
     stored.parent.mkdir(parents=True)
     stored.touch()
     certbot = f'[ "$1" = --help ] || >{tmp_path}/ran'
-    result = paste(tmp_path, "certbot", certbot=certbot, openssl="", curl="printf 'busy 503'")
+    result = paste(tmp_path, "certbot", certbot=certbot, openssl="", curl=f"printf '{answer}'")
     assert (result.returncode, (tmp_path / "ran").exists()) == (1, False)
-    assert "busy 503" in result.stderr
+    assert reason in result.stderr
+
+
+def test_acme_sh_is_not_left_retrying_while_the_ca_is_off(tmp_path):
+    result = paste(tmp_path, "acme.sh", curl="exit 7")
+    assert (result.returncode, (tmp_path / "ran").exists()) == (7, False)
+
+
+@pytest.mark.parametrize("client", ["certbot", "lego", "dehydrated", "uacme"])
+def test_nothing_follows_the_setup_that_sudo_could_read_as_a_password(client):
+    assert render_client_config(client, SETUP).splitlines()[-1] == ")"
 
 
 def test_traefik_that_would_not_start_with_the_resolver_is_left_alone(tmp_path: Path) -> None:
