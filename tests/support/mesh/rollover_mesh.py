@@ -177,6 +177,7 @@ class RolloverMesh(InProcessMesh):
         """Install a certificate and report a chain file with all of the node's trusted roots."""
         node.peer, self.issued[node.host] = peer_from_certificate(issued, node.host), issued
         live = node.broker.paths.certificates / node.host / "live"
+        live.mkdir(parents=True, exist_ok=True)  # a restored node has no certificate yet
         (live / "cert.pem").write_text(der_to_pem(issued.leaf))
         issuer_pin = compute_sha256_fingerprint(issued.root)
         rest = tuple(pin for pin in self.get_trusted_root_fingerprints(node) if pin != issuer_pin)
