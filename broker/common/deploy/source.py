@@ -84,21 +84,21 @@ def _require_trusted(source: Source, chain: tuple[bytes, ...]) -> None:
             f"this host has no trusted roots to check {path} with",
             hint="install the package ca-certificates",
         )
-    if problem := chain_check.find_chain_problem(chain, roots, wall_clock_s()):
+    problem = chain_check.find_chain_problem(chain, roots, wall_clock_s())
+    if not problem:
+        return
+    if source.ca and problem.kind in {"missing_intermediate", "unknown_root", "unknown_issuer"}:
         raise SourceRefusedError(
-            "expired" if problem.kind == "validity" else "untrusted",
-            f"clients would reject {path}, because {problem.detail}",
-            hint=_advise_on_chain(source, problem.kind),
+            "untrusted",
+            f"{path} does not lead to the root that {source.ca} had when it was given",
+            hint="if that root has changed, give it again with cert edit --from-ca; "
+            "otherwise use the file with the whole chain",
         )
-
-
-def _advise_on_chain(source: Source, kind: str) -> str:
-    if source.ca and kind in {"missing_intermediate", "unknown_root", "unknown_issuer"}:
-        return (
-            f"use the file with the whole chain up to the root in {source.ca}; certmesh keeps a "
-            "copy of that root, so if it has changed, give it again with cert edit --from-ca"
-        )
-    return _CHAIN_HINTS.get(kind, "get a certificate that clients accept")
+    raise SourceRefusedError(
+        "expired" if problem.kind == "validity" else "untrusted",
+        f"clients would reject {path}, because {problem.detail}",
+        hint=_CHAIN_HINTS.get(problem.kind, "get a certificate that clients accept"),
+    )
 
 
 def list_covered(wanted: tuple[str, ...], names: tuple[str, ...]) -> tuple[str, ...]:

@@ -84,7 +84,7 @@ pg_conftool set listen_addresses '*'
 echo 'host all ann samenet scram-sha-256' >>/etc/postgresql/$version/main/pg_hba.conf
 systemctl daemon-reload
 systemctl start postgresql@$version-main
-sudo -iu postgres psql -c "CREATE USER ann PASSWORD 'sesame'"
+sudo -iu postgres psql -c 'DROP USER IF EXISTS ann' -c "CREATE USER ann PASSWORD 'sesame'"
 """
 MOSQUITTO = """
 printf 'listener 1883\npassword_file /srv/old/mqtt-passwords\n' >/etc/mosquitto/conf.d/old.conf
@@ -333,6 +333,22 @@ def test_old_site_is_unchanged_and_protected_after_the_printed_steps(site, lapto
         site.shell(printed)
     eventually(lambda: laptop.visit(name, server.new))
     assert laptop.visit(name, server.old) == before
+
+
+@pytest.mark.parametrize("label", ["postgresql"])
+@pytest.mark.usefixtures("server")
+def test_setup_does_not_turn_on_tls_that_postgresql_could_not_start_with(site, label):
+    sql = "sudo -iu postgres psql -XqAt"
+    site.shell(f"""{sql} -c 'ALTER SYSTEM SET ssl = off' -c "ALTER SYSTEM SET ssl_ca_file = 'gone'"
+    systemctl restart postgresql""")
+    site.grant("db")
+    add = (*MEMBER, "cert", "add", "db", "--name", "db.home.arpa", "--for", label)
+    setup = site.ask(*add, "--probe-wait", "1s", "--timeout", "3m")["setup"]
+    done = site.host.run("sh", given=setup.encode())
+    assert (done.returncode != 0, "gone" in done.stderr) == (True, True)
+    site.shell("systemctl restart postgresql")
+    assert site.shell(f"{sql} -c 'SHOW ssl' -c 'ALTER SYSTEM RESET ALL'").strip() == "off"
+    site.host.check_output(*MEMBER, "cert", "remove", "db", "--yes")
 
 
 def test_unit_that_crashes_seconds_after_its_reload_is_started_again(site):

@@ -142,7 +142,10 @@ def test_stopped_postgresql_is_not_changed_or_started(etc):
     systemd = start_server(etc)
     systemd.add_program("runuser", "exit 2")
     before = list_files(etc)
-    assert "Start postgresql" in systemd.paste(instruct("postgresql", etc).setup).stderr
+    assert (
+        "start postgresql if it is stopped"
+        in systemd.paste(instruct("postgresql", etc).setup).stderr
+    )
     assert (list_files(etc), systemd.list_actions()) == (before, [])
 
 
