@@ -32,7 +32,8 @@ CLIENTS = 16
 ROUNDS = 5
 ORDERS_PER_CLIENT = 4
 """Certificates per client and round. An account is limited to 60 orders per hour."""
-ACME_PORT, CHALLENGE_PORT = 14746, 14747
+ACME_PORT = 14746
+CHALLENGE_PORT = 14747
 JOSE = {"Content-Type": "application/jose+json"}
 PAUSE_S = 0.01
 
@@ -40,7 +41,8 @@ PAUSE_S = 0.01
 def measure() -> list[BenchmarkResult]:
     with running_single_node_mesh(f'listen.acme="127.0.0.2:{ACME_PORT}"') as node:
         clients = [_create_invited_acme_client(node, number) for number in range(CLIENTS)]
-        rates, step_ca_rates = [], []
+        rates = []
+        step_ca_rates = []
         with _registered_step_ca_clients() as step_ca_clients:
             for _ in range(ROUNDS):
                 rates.append(_measure_certificates_per_s(clients))
@@ -84,7 +86,8 @@ class AcmeClient:
 
     def register(self, kid: str = "", key: str = "") -> None:
         """Create the account, with external account binding if `kid` is given."""
-        url, payload = self._places["newAccount"], dict[str, Any](termsOfServiceAgreed=True)
+        url = self._places["newAccount"]
+        payload = dict[str, Any](termsOfServiceAgreed=True)
         if kid:
             header = _encode_base64url(
                 json.dumps({"alg": "HS256", "kid": kid, "url": url}).encode()
@@ -118,7 +121,8 @@ class AcmeClient:
         began = time.perf_counter()
         wanted = {"identifiers": [{"type": "ip", "value": self._own}]}
         body, headers = self._post_signed_jws(self._places["newOrder"], wanted)
-        order, url = json.loads(body), headers["Location"]
+        order = json.loads(body)
+        url = headers["Location"]
         if order["status"] == "pending":
             self._complete_challenge(order["authorizations"][0])
         body, _ = self._post_signed_jws(order["finalize"], {"csr": self._requests.pop()})
@@ -143,7 +147,8 @@ class AcmeClient:
         header: dict[str, object] = {"alg": "ES256", "nonce": self._nonce, "url": url}
         header |= {"kid": self._kid} if self._kid else {"jwk": self.account_public_jwk}
         text = b"" if payload is None else json.dumps(payload).encode()
-        protected, body = _encode_base64url(json.dumps(header).encode()), _encode_base64url(text)
+        protected = _encode_base64url(json.dumps(header).encode())
+        body = _encode_base64url(text)
         made = self._key.sign(f"{protected}.{body}".encode(), ec.ECDSA(hashes.SHA256()))
         signature = b"".join(part.to_bytes(32, "big") for part in decode_dss_signature(made))
         message = {
@@ -204,7 +209,8 @@ class _HTTP01ChallengeHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Respond with the key authorization."""
-        own, token = self.connection.getsockname()[0], self.path.rpartition("/")[2]
+        own = self.connection.getsockname()[0]
+        token = self.path.rpartition("/")[2]
         key_authorization = f"{token}.{self.thumbprints[own]}".encode()
         self.send_response(http.client.OK)
         self.send_header("Content-Length", str(len(key_authorization)))

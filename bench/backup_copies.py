@@ -133,7 +133,8 @@ class Simulation:
         return self._primary.ask(Service.GATEWAY, request, HeartbeatAnswer).copy_offer
 
     def _download(self, offer: CopyOffer) -> None:
-        keeper, state = self._keeper, self._keeper.subsystems.backups.keeper
+        keeper = self._keeper
+        state = self._keeper.subsystems.backups.keeper
         before_mib = read_disk_writes_mb(os.getpid())
         report = wire.ReportCopyOffer("atlas", offer)
         position = keeper.ask(Service.HEARTBEAT, report, wire.CopyDownloadPlan).position

@@ -21,7 +21,8 @@ from broker.wire.renewal import RenewCallerCertificate
 from broker.wire.roster import AuthenticatedPeer
 from tests.support.mesh.in_process_broker import InProcessBroker
 
-MEMBERS, IN_FLIGHT = 640, 16
+MEMBERS = 640
+IN_FLIGHT = 16
 
 
 def main() -> None:

@@ -26,7 +26,9 @@ from broker.wire.enrollment import (
 from broker.wire.failover import ListStandbys, StandbyListView
 from broker.wire.ids import Service
 
-CHANGES, HANDOVERS, CRASHES = 20, 4, 3
+CHANGES = 20
+HANDOVERS = 4
+CRASHES = 3
 
 
 def measure() -> list[BenchmarkResult]:
@@ -35,7 +37,8 @@ def measure() -> list[BenchmarkResult]:
         old, new, _ = nodes
         old.certmesh("standby", "nominate", new.name, "--wait", "60s")
         lags_ms = [_measure_replication_lag_ms(old, new, number) for number in range(CHANGES)]
-        handovers_s, outages_s = [], []
+        handovers_s = []
+        outages_s = []
         for _ in range(HANDOVERS):
             handovers_s.append(_measure_handover_s(old, new))
             old, new = new, old
@@ -51,7 +54,8 @@ def measure() -> list[BenchmarkResult]:
 
 def _measure_replication_lag_ms(primary: BenchNode, standby: BenchNode, number: int) -> float:
     """Return the time from a request until its change is durable on the standby."""
-    writer, reader = primary.client(), standby.client()
+    writer = primary.client()
+    reader = standby.client()
     began = time.perf_counter()
     require_reply_type(writer.ask(SetTOTPEnrollmentOpen(number % 2 == 0, "bench")), EnrollmentView)
     wanted = fetch_node_status(writer).sequence
@@ -93,8 +97,10 @@ def _is_broker_serving(client: RawBrokerClient) -> bool:
 
 def _enroll_new_host(node: BenchNode) -> float:
     """Enroll a new host and return the time at which it received its certificate."""
-    host, secret = f"x{secrets.token_hex(4)}", secrets.token_hex(16)
-    console, gateway = node.client(), node.client(Service.GATEWAY)
+    host = f"x{secrets.token_hex(4)}"
+    secret = secrets.token_hex(16)
+    console = node.client()
+    gateway = node.client(Service.GATEWAY)
     digest = hashlib.sha256(secret.encode()).hexdigest()
     require_reply_type(console.ask(CreateInvite(digest, host, (), 600, "bench")), InviteView)
     join = JoinMeshRequest(

@@ -85,7 +85,8 @@ class SimulatedMember:
         data = await _request(self._streams[address], "POST /v1/heartbeat", body)
         answer = msgspec.json.decode(data, type=HeartbeatAnswer)
         self.interval_s = answer.next_beat_ms / 1000
-        known, offered = (beat.term, beat.bundle_sequence), (answer.term, answer.bundle_sequence)
+        known = (beat.term, beat.bundle_sequence)
+        offered = (answer.term, answer.bundle_sequence)
         is_primary = answer.primary is not None and address in answer.primary.addresses
         if is_primary and offered > known:
             stream = await self._connect(address)

@@ -12,10 +12,13 @@ from bench.process_usage import live_processes_cpu_time_s, read_process_tree_pss
 from bench.report import BenchmarkResult, summarize_samples
 from bench.resource_usage import WARM_UP_S
 
-CLIENTS, BATCHES, RENEWALS = 16, 24, 3
+CLIENTS = 16
+BATCHES = 24
+RENEWALS = 3
 TURNS = ((0, 1) * 4, (1, 0) * 4)
 """Each member renews in four turns only, because it is throttled beyond 16 certificates."""
-IDLE_SAMPLES, IDLE_SAMPLE_S = 3, 60
+IDLE_SAMPLES = 3
+IDLE_SAMPLE_S = 60
 
 
 def compare() -> list[BenchmarkResult]:

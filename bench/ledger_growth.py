@@ -29,7 +29,9 @@ YEARS = 3
 DUE_S = DAY_S * 2 // 3
 YEAR_S = 365 * DAY_S
 ROUNDS_PER_TRIM = 30
-KEY, KEY_BYTES, SIGNATURE_BYTES = b"\x03\x42\x00\x04", 64, 64
+KEY = b"\x03\x42\x00\x04"
+KEY_BYTES = 64
+SIGNATURE_BYTES = 64
 MEGABYTE = 1_000_000
 
 
@@ -61,7 +63,8 @@ def _simulate_years_of_renewals(ledger: Ledger, path: Path) -> Iterator[int]:
     leaf = get_shared_ca_issuer().sign_member_certificate(
         parse_csr(make_csr_der()), make_leaf_profile()
     )
-    at, serial = NOW, 0
+    at = NOW
+    serial = 0
     append_to_journal(ledger, at, [mesh_created()])
     for host in range(HOSTS):
         append_to_journal(

@@ -87,7 +87,8 @@ class BenchNode:
 
 def wait_until(probe: Callable[[], object], what: str) -> float:
     """Wait until `probe` returns true, and return that time on the performance counter."""
-    pause, began = threading.Event(), time.perf_counter()
+    pause = threading.Event()
+    began = time.perf_counter()
     while not probe():
         if time.perf_counter() - began > TIMEOUT_S:
             raise TimeoutError(f"timed out waiting for {what}")

@@ -25,7 +25,8 @@ def read_process_tree_pss_mb(pid: int) -> float:
 
 def read_memory_mb(pid: int) -> float:
     """Return the PSS that the tree would have if no other program shared its files' pages."""
-    pids, file_kb = list_process_tree_pids(pid), Counter[str]()
+    pids = list_process_tree_pids(pid)
+    file_kb = Counter[str]()
     for member in pids:
         mappings = _FILE_MAPPING.findall(Path(f"/proc/{member}/smaps").read_text())
         file_kb |= Counter({key: int(rss) - int(anonymous) for key, rss, anonymous in mappings})

@@ -51,7 +51,8 @@ class PushRenewalBenchmark:
         self._write_concurrency_limit_setting()
         self._make_all_members_due_for_renewal()
         with run_broker_process(self.paths), _run_renewal_workers(self.paths, workers):
-            began, before = time.perf_counter(), self._count_renewals()
+            began = time.perf_counter()
+            before = self._count_renewals()
             while self._count_renewals() < before + SETTLED * workers:
                 if time.perf_counter() - began > STARTED_S:
                     raise TimeoutError("push renewal did not start")
@@ -59,7 +60,8 @@ class PushRenewalBenchmark:
             return [self._sample_renewal_rate() for _ in range(WINDOWS)]
 
     def _sample_renewal_rate(self) -> float:
-        began, before = time.perf_counter(), self._count_renewals()
+        began = time.perf_counter()
+        before = self._count_renewals()
         _sleep(WINDOW_S)
         return (self._count_renewals() - before) / (time.perf_counter() - began)
 
@@ -100,7 +102,8 @@ def measure() -> list[BenchmarkResult]:
                 )
                 members.join(paths, [f"m{number:05d}" for number in range(MEMBERS)])
             mesh = PushRenewalBenchmark(paths, base_settings, members)
-            one, four = mesh.measure_renewal_rates(1), mesh.measure_renewal_rates(4)
+            one = mesh.measure_renewal_rates(1)
+            four = mesh.measure_renewal_rates(4)
     ratios = [more / less for less, more in zip(one, four, strict=True)]
     return [summarize_samples("four_workers_ratio", ratios, "", at_least=3.5)]
 

@@ -14,7 +14,9 @@ WARM_UP_S = 125
 """The watchdog and the renewal worker are busier in a node's first two minutes."""
 SAMPLE_S = RESAVE_INTERVAL_MS / 1000
 """Includes exactly one save of the last-seen times, which is all that an idle node writes."""
-HOSTS, RENEWALS_PER_HOST, OWN_RENEWALS = 30, 10, 2
+HOSTS = 30
+RENEWALS_PER_HOST = 10
+OWN_RENEWALS = 2
 """A day's renewals for 200 hosts with one-day certificates, which are renewed every 16 hours."""
 SETTINGS = (UNTHROTTLED, 'backup.every="0s"')
 """The day's one backup would be extrapolated as one in every sample."""

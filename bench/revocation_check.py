@@ -19,9 +19,12 @@ from tests.support.revocation.clients import encode_header
 from tests.support.services import proxies
 from tests.support.services.third_party_programs import DOWNLOAD_DIR
 
-CHECK_PORT, CHECKED_PORT, PLAIN_PORT = 14749, 14750, 14751
+CHECK_PORT = 14749
+CHECKED_PORT = 14750
+PLAIN_PORT = 14751
 ROUNDS = 5
-CONNECTIONS, CHECKS = 8, 250
+CONNECTIONS = 8
+CHECKS = 250
 REQUESTS = 200
 
 
@@ -76,7 +79,8 @@ def _measure_added_ms(node: BenchNode, site: str, directory: Path) -> list[float
     checked = checked.replace(proxies.SITE_DIRECTORY, str(directory))
     plain = re.sub(r"(?s)    forward_auth .*?\n    }\n", "", checked)
     plain = plain.replace(str(CHECKED_PORT), str(PLAIN_PORT))
-    live, identity = node.paths.certificates / node.name / "live", node.paths.home / "client.pem"
+    live = node.paths.certificates / node.name / "live"
+    identity = node.paths.home / "client.pem"
     identity.write_bytes((live / "key.pem").read_bytes() + (live / "fullchain.pem").read_bytes())
     with (
         proxies.running_proxy("caddy", checked + plain, CHECKED_PORT, node.paths.home),

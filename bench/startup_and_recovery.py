@@ -27,7 +27,8 @@ TIMEOUT_S = 30
 STARTSECS_MS = 1000
 """Must match `startsecs` in supervisord.conf."""
 SETTLED_S = 1.0
-POLL_S, RESTART_POLL_S = 0.05, 0.002
+POLL_S = 0.05
+RESTART_POLL_S = 0.002
 ARGUMENTS = [
     *("init", "bench", "--node-name", "atlas", "--listen", "127.0.0.1", "--yes"),
     *("--enroll-port", "15742", "--mesh-port", "15743", "--json"),
@@ -38,7 +39,8 @@ ARGUMENTS = [
 def measure() -> list[BenchmarkResult]:
     """Measure a node with default settings. The targets are the bounds of the fault matrix."""
     with temporary_node_home() as paths:
-        starts_s, stops_s = [], []
+        starts_s = []
+        stops_s = []
         for _ in range(STARTS):
             starts_s.append(_time_call_s(lambda: certmesh(paths, "up")))
             stops_s.append(_time_call_s(lambda: certmesh(paths, "down")))

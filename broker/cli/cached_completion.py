@@ -43,9 +43,11 @@ def complete_from_table(instruction: str, line: str, cursor: str) -> str:
         return ""
     words = line.split()
     if instruction == "fish_complete":
-        before, started = words[1:-1] if words[-1:] == [cursor] else words[1:], cursor
+        before = words[1:-1] if words[-1:] == [cursor] else words[1:]
+        started = cursor
     elif cursor.isdecimal():
-        before, started = words[1 : int(cursor)], "".join(words[int(cursor) :][:1])
+        before = words[1 : int(cursor)]
+        started = "".join(words[int(cursor) :][:1])
     else:
         return ""
     no_summary = "_" if instruction == "zsh_complete" else ""

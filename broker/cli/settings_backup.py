@@ -29,7 +29,8 @@ def get_settings_backup_path(file: Path) -> Path:
 def back_up_settings(file: Path) -> None:
     """Back up the settings that the node is starting with. Failure does not block the start."""
     with contextlib.suppress(OSError):
-        content, copy = read_settings_bytes(file), get_settings_backup_path(file)
+        content = read_settings_bytes(file)
+        copy = get_settings_backup_path(file)
         if content and not (copy.exists() and copy.read_bytes() == content):
             write_atomic_keep_group_read(copy, content)
 

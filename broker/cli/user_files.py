@@ -221,7 +221,8 @@ def check_new_file_can_be_created(file: str, description: str) -> Path:
     with switch_to_user_who_can_create_file(path):
         parent = path.absolute().parent
         if os.path.lexists(path):
-            problem, hint = "it already exists", "specify a new file"
+            problem = "it already exists"
+            hint = "specify a new file"
         elif not os.path.lexists(parent):
             problem = f"the directory {path.parent} does not exist"
             hint = f"create it first: mkdir -p {shlex.quote(str(parent))}"

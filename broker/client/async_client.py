@@ -130,7 +130,9 @@ class AsyncBrokerClient:
         An empty `error` records a success.
         """
         has_other_ports = ports != self._ports
-        self._state, self._last_error, self._ports = state, error, ports
+        self._state = state
+        self._last_error = error
+        self._ports = ports
         if has_other_ports:
             self._reported_state = ""
         if not error:

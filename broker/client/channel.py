@@ -21,7 +21,8 @@ __all__ = [
 ]
 
 PlainContext = zmq.Context["zmq.Socket[bytes]"]
-READABLE, WRITABLE = int(zmq.POLLIN), int(zmq.POLLOUT)
+READABLE = int(zmq.POLLIN)
+WRITABLE = int(zmq.POLLOUT)
 """Plain integers, because enum flag operations take longer than the socket query itself."""
 
 

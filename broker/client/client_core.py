@@ -176,8 +176,10 @@ class ClientCore:
             protocol.encode_request(call.request_id, call.request, ttl_ms)
         ):
             return False
-        call.sent_ms, call.was_sent = now_ms, True
-        call.connection, call.welcomes = channel.connections, self.welcomes
+        call.sent_ms = now_ms
+        call.was_sent = True
+        call.connection = channel.connections
+        call.welcomes = self.welcomes
         return True
 
     def _update_registration(self, answer: ReplyEnvelope) -> None:
@@ -187,9 +189,12 @@ class ClientCore:
             self._pending_ready is not None and answer.request_id == self._pending_ready.request_id
         )
         if isinstance(reply, WorkerRegistered) and is_ready_reply:
-            self.welcome, self.registered = reply, True
+            self.welcome = reply
+            self.registered = True
             self.welcomes += 1
-            self._rejection, self._pending_ready, self._outdated_ms = None, None, None
+            self._rejection = None
+            self._pending_ready = None
+            self._outdated_ms = None
         elif isinstance(reply, WorkerHeartbeatReply):
             self._check_heartbeat_reply(reply)
         elif protocol.is_unregistered_error(reply):

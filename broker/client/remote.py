@@ -153,7 +153,8 @@ class RemoteChannel(Channel):
         self.close()
         self._address_index += 1
         self._refused_ms = self._awaiting_reply_since_ms = self.rejection = None
-        self._last_connected_ms, self.connected = now_ms, False
+        self._last_connected_ms = now_ms
+        self.connected = False
         self.socket = self._new_socket()
 
     def _new_socket(self) -> "zmq.Socket[bytes]":

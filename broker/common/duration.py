@@ -2,7 +2,9 @@
 
 import re
 
-MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
+MINUTE_S = 60
+HOUR_S = 3_600
+DAY_S = 86_400
 _UNITS = ((DAY_S, "d"), (HOUR_S, "h"), (MINUTE_S, "m"), (1, "s"))
 _UNITS_MS = {"ms": 1} | {unit: size * 1000 for size, unit in _UNITS}
 _DURATION_PATTERN = re.compile(r"(\d{1,9}(?:\.\d{1,3})?)(ms|s|m|h|d)")

@@ -166,7 +166,8 @@ def _list_unmatched(
 def _list_sign_ins(view: AccessView, request: wire.EndAccess) -> list[Access]:
     """Return the named people who hold no certificate: they are blocked, or have not signed in."""
     labels = sorted(_list_typed_names(request).intersection(view.blocked))
-    address, kind = request.person.lower(), AccessKind.SIGN_IN
+    address = request.person.lower()
+    kind = AccessKind.SIGN_IN
     known = _names(_of_kind(view.access, kind, AccessKind.SERVICE)).union(view.blocked)
     # An address that matches nothing at all is more likely a typing error.
     if view.has_sign_in and view.access and address not in known and "@" in address:
@@ -189,10 +190,12 @@ def _iter_unrecorded(
         # Revoking an address as an SSH user also blocks it, so it must have matched.
         may_revoke_ssh = view.has_ssh and ("@" not in name or name in people)
         if view.gap.is_open and may_revoke_ssh and _is_unused_ssh_label(primary, name):
-            command, kind = f"ssh revoke {name} --force", AccessKind.SSH_USER
+            command = f"ssh revoke {name} --force"
+            kind = AccessKind.SSH_USER
             yield Access("unrecorded SSH user", name, command, kind=kind, match="exact")
         if view.gap.is_permanent and _is_unused_device_name(primary, name):
-            command, kind = f"guest revoke {name} --force", AccessKind.DEVICE
+            command = f"guest revoke {name} --force"
+            kind = AccessKind.DEVICE
             yield Access("unrecorded device", name, command, kind=kind, match="exact")
 
 
@@ -225,7 +228,9 @@ def _carry_out(
     primary: AccessBackend, request: wire.EndAccess, plan: wire.EndAccessAnswer
 ) -> wire.EndAccessAnswer:
     """Revoke each entry. One that fails is reported, and does not spare the others."""
-    ended, problems, changed = [], [], False
+    ended = []
+    problems = []
+    changed = False
     for one in (*plan.access, *plan.unrecorded):
         changes_before = primary.count_changes()
         try:
@@ -263,7 +268,9 @@ def _revoke(
     primary: AccessBackend, request: wire.EndAccess, access: Access, *, force: bool
 ) -> Problem | None:
     """Revoke one entry as its own route would, and return what that does not cover."""
-    name, reason, operator = access.name, request.reason, request.operator
+    name = access.name
+    reason = request.reason
+    operator = request.operator
     match access.kind:
         case AccessKind.SIGN_IN:
             block = BlockPerson(name, reason, force=True, operator=operator)

@@ -42,7 +42,8 @@ def build_dispatcher(
             tests.
         require_served: Raises for a request that this broker cannot serve yet.
     """
-    processes, meter = subsystems.processes, subsystems.core.meter
+    processes = subsystems.processes
+    meter = subsystems.core.meter
 
     def admit_request(
         batch: Batch, caller: Caller, request: Request, handler: RequestHandler

@@ -80,7 +80,8 @@ class DatabaseWait:
         except StorageError as failure:
             if failure.detail != self._failure.detail:
                 log(EventName.STORAGE_FAILED, detail=failure.detail, hint=failure.hint)
-            self._failure, self._retry_at_ms = failure, boottime_ms() + RETRY_MS
+            self._failure = failure
+            self._retry_at_ms = boottime_ms() + RETRY_MS
 
     def get_idle_deadline_ms(self, last_run_ms: Millis, now_ms: Millis) -> int:
         del last_run_ms, now_ms

@@ -115,7 +115,8 @@ class PeriodicTasks:
         A task whose timer is not listed here runs up to `IDLE_INTERVAL_MS_MAX` late.
         """
         subsystems = self._subsystems
-        core, polls = subsystems.core, subsystems.replication.polls
+        core = subsystems.core
+        polls = subsystems.replication.polls
         if (
             self._recheck_alerts
             or core.storage is not None
@@ -231,7 +232,8 @@ class PeriodicTasks:
         save_contact(subsystems.node)
 
     def _assess_health(self, batch: Batch, at: Tick) -> None:
-        status, notifications = self._subsystems.status, self._subsystems.notifications
+        status = self._subsystems.status
+        notifications = self._subsystems.notifications
         if (health := verdict.assess_if_due(status, at)) is not None:
             remember_outage_tolerance(status, health.outage)
             record_own_reports(status.node, batch, host=hosts.build_report(status, at))

@@ -78,7 +78,8 @@ def _serve(subsystems: Subsystems, wait: DatabaseWait | None = None) -> None:
         requests = bind_request_router(context, paths.requests_socket, service_users.allowed_uids)
         events = bind_event_publisher(context, paths.events_socket, service_users.allowed_uids)
         if wait is None:
-            role, keys = subsystems.node.role, subsystems.authority.keys
+            role = subsystems.node.role
+            keys = subsystems.authority.keys
             log(EventName.BROKER_STARTED, role=role, ca=keys.state)
         try:
             listeners = {

@@ -220,7 +220,9 @@ def _create_subsystems(settings: Settings, paths: Paths, ledger: Ledger) -> Subs
 
 def _connect_callbacks(subsystems: Subsystems) -> None:
     """Connect the callbacks through which subsystems call those that depend on them."""
-    node, authority, failover = subsystems.node, subsystems.authority, subsystems.failover
+    node = subsystems.node
+    authority = subsystems.authority
+    failover = subsystems.failover
     node.is_ca_unlocked = lambda: authority.keys.issuer is not None
     node.hold_reason = lambda: (
         twins.explain_hold(failover)
@@ -237,7 +239,8 @@ def _connect_callbacks(subsystems: Subsystems) -> None:
     failover.report_slots = partial(theft.report_slots, subsystems.status)
     failover.report_features = partial(feature_reports.report_features, subsystems.sharing)
     subsystems.replication.find_gaps = partial(standby_differences.find, subsystems.sharing)
-    roster, notifications = subsystems.roster, subsystems.notifications
+    roster = subsystems.roster
+    notifications = subsystems.notifications
     roster.lend_targets = partial(reporters.answer_heartbeat, subsystems.sharing)
     roster.on_heartbeat_sent = partial(outage_report.record_heartbeat, notifications)
     roster.on_heartbeat_answered = partial(outage_report.record_answer, notifications)
@@ -286,7 +289,8 @@ def _load_records_to_show(subsystems: Subsystems) -> None:
 
 def _resume_election_role(subsystems: Subsystems) -> None:
     """Resume the last role and run one election step, so a sole primary serves immediately."""
-    failover, now_ms = subsystems.failover, boottime_ms()
+    failover = subsystems.failover
+    now_ms = boottime_ms()
     restore_election_from_saved_state(failover, now_ms)
     twins.resume(failover, now_ms)
     replacement_poll.hold_until_first_answers(failover)

@@ -11,7 +11,8 @@ from broker.wire.base import Reply
 from broker.wire.enforcement import Access, RecordGap
 from broker.wire.problems import Problem
 
-NAMES_MAX, ENTRIES_MAX = 100, 400
+NAMES_MAX = 100
+ENTRIES_MAX = 400
 Names = Annotated[tuple[ids.Text, ...], Meta(max_length=NAMES_MAX)]
 
 

@@ -29,7 +29,8 @@ class StandbyRemoved(JournalRecord, frozen=True, tag="standby.removed"):
     reason: ids.Text
 
 
-RESTORE_CAUSE, ROLLBACK_CAUSE = "restored", "rollback"
+RESTORE_CAUSE = "restored"
+ROLLBACK_CAUSE = "rollback"
 TWIN_CAUSE = "copy"
 """The primary has started a new term to supersede a machine with a copy of its disk."""
 RECOVERY_CAUSES = frozenset({RESTORE_CAUSE, ROLLBACK_CAUSE})
@@ -107,7 +108,8 @@ class ConflictSide(Body, frozen=True):
     value: ids.Text = ""
 
 
-ROLLBACK_RULE, RECOVERED_RULE = "rollback", "recovered"
+ROLLBACK_RULE = "rollback"
+RECOVERED_RULE = "recovered"
 RECOVERY_RULES = frozenset({ROLLBACK_RULE, RECOVERED_RULE})
 """Values of `MergeConflict.rule` that report lost journal entries rather than a merge.
 
@@ -123,7 +125,8 @@ RESTORED_SERVICE_RULE = "restored-service"
 
 `subject` is `SERVICE@HOST`. `kept` and `lost` are the commands that grant and deploy it again.
 """
-THEFT_RULE, THEFT_STEP_RULE = "theft", "theft-step"
+THEFT_RULE = "theft"
+THEFT_STEP_RULE = "theft-step"
 THEFT_RULES = frozenset({THEFT_RULE, THEFT_STEP_RULE})
 """Values of `MergeConflict.rule` for a stolen key holder, and for a step of the response.
 

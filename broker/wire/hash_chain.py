@@ -63,14 +63,19 @@ def verify_audit_export(lines: Iterable[AuditLogEntry]) -> AuditExportVerificati
 
     A partial export is verified from its own first row, whose `previous_hash` is taken on trust.
     """
-    rows, first, last, previous = 0, 0, 0, b""
+    rows = 0
+    first = 0
+    last = 0
+    previous = b""
     for line in lines:
         expected = (last + 1, previous) if rows else (line.sequence, _get_hash_before_export(line))
         if problem := _describe_entry_problem(line, *expected):
             # For an out-of-order row, report the expected sequence number.
             return AuditExportVerification(rows, first, last, previous.hex(), expected[0], problem)
         first = first or line.sequence
-        rows, last, previous = rows + 1, line.sequence, bytes.fromhex(line.hash)
+        rows = rows + 1
+        last = line.sequence
+        previous = bytes.fromhex(line.hash)
     return AuditExportVerification(rows, first, last, previous.hex())
 
 

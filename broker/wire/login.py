@@ -14,7 +14,8 @@ LISTEN_ADDRESS = "127.0.0.1:10000"
 """Where `step` waits for the browser to return from the provider."""
 REDIRECT_URI = f"http://{LISTEN_ADDRESS}"
 LIFETIME_S = 16 * 3_600
-LIFETIME_S_MIN, LIFETIME_S_MAX = 600, 7 * 86_400
+LIFETIME_S_MIN = 600
+LIFETIME_S_MAX = 7 * 86_400
 """A certificate must outlast its token, because its record is what prevents a replay."""
 GROUPS_MAX = RULES_MAX = CLAIM_LENGTH_MAX = 256
 

@@ -7,7 +7,8 @@ covers every client certificate that was issued for the name before that time.
 
 import hashlib
 
-_NAME_DIGITS, _TIME_DIGITS = 32, 10
+_NAME_DIGITS = 32
+_TIME_DIGITS = 10
 ID_LENGTH = _NAME_DIGITS + _TIME_DIGITS
 """A real holder's ID is shorter."""
 
@@ -22,5 +23,6 @@ def make_id(name: str, restored_at: int) -> str:
 
 def parse_id(holder_id: str) -> tuple[str, int] | None:
     """Return the hash of the name and the time, or None for a real holder's ID."""
-    name_hash, time = holder_id[:_NAME_DIGITS], holder_id[_NAME_DIGITS:]
+    name_hash = holder_id[:_NAME_DIGITS]
+    time = holder_id[_NAME_DIGITS:]
     return (name_hash, int(time)) if len(holder_id) == ID_LENGTH and time.isdecimal() else None

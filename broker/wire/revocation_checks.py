@@ -12,7 +12,8 @@ MEMBER_PREFIX = "member:"
 """Marks a member's name, so that a host cannot pass for a former guest with the same name."""
 VERDICT_HEADER = "Certmesh-Check"
 """The response header that says why the check refused a request."""
-CHECKING_NODES_MAX, SITES_MAX = 200, 200
+CHECKING_NODES_MAX = 200
+SITES_MAX = 200
 
 
 class GetRevokedHolders(Request, frozen=True, tag="get-revoked-holders"):

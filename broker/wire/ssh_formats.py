@@ -12,8 +12,11 @@ from broker.wire.ssh_trust import SSHAnchors, SSHAuthority, SSHRevocations
 
 # From OpenSSH's PROTOCOL.krl.
 KRL_MAGIC = b"SSHKRL\n\0"
-SECTION_CERTIFICATES, SECTION_SHA256 = b"\x01", b"\x05"
-SERIAL_LIST, SERIAL_RANGE, KEY_IDS = b"\x20", b"\x21", b"\x23"
+SECTION_CERTIFICATES = b"\x01"
+SECTION_SHA256 = b"\x05"
+SERIAL_LIST = b"\x20"
+SERIAL_RANGE = b"\x21"
+KEY_IDS = b"\x23"
 
 SSH_PORT = 22
 SHORT_NAMES = "*,!*.*,!*:*,!localhost"
@@ -37,7 +40,8 @@ def encode_krl(revoked: SSHRevocations) -> bytes:
 
 def decode_krl_keys(krl: bytes) -> tuple[str, ...]:
     """Return the key hashes in a list from `encode_krl`, or raise `ValueError` if it is damaged."""
-    header, keys = encode_krl(SSHRevocations()), []
+    header = encode_krl(SSHRevocations())
+    keys = []
     if not krl.startswith(header):
         raise ValueError("the revocation list has an unknown header")
     rest = memoryview(krl)[len(header) :]

@@ -522,7 +522,8 @@ def _define_struct_from_fields(name: str, fields: Fields) -> type[msgspec.Struct
 
 def _get_json_output_fields(view: type[msgspec.Struct]) -> Fields:
     """Return a struct's fields with the names and types used in JSON output."""
-    hints, fields = get_type_hints(view), {}
+    hints = get_type_hints(view)
+    fields = {}
     for field in msgspec.structs.fields(view):
         if (view, field.name) in OMITTED_FIELDS:
             continue
@@ -543,7 +544,8 @@ def _convert_to_json_output_type(hint: Any) -> Any:
     """Return the type that represents `hint` in JSON output."""
     if isinstance(hint, type) and issubclass(hint, msgspec.Struct):
         return _convert_to_json_output_struct(hint)
-    origin, parts = get_origin(hint), get_args(hint)
+    origin = get_origin(hint)
+    parts = get_args(hint)
     if origin in (tuple, list):
         return list[_convert_to_json_output_type(parts[0])]  # type: ignore[misc]  # built at run time
     if origin in (dict, Mapping):

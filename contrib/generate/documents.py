@@ -209,10 +209,8 @@ def _render_failover_timeline() -> str:
     ]
     scale = 2
     lines = [f"{at // 1000:>4} s  {'─' * (at // 1000 // scale)}● {label}" for at, label in moments]
-    fence_s, settle_s = (
-        timing.process_pause_threshold_ms / 1000,
-        timing.primary_recheck_timeout_ms / 1000,
-    )
+    fence_s = timing.process_pause_threshold_ms / 1000
+    settle_s = timing.primary_recheck_timeout_ms / 1000
     note = f"A primary that was paused or down for over {fence_s:g} s spends up to {settle_s:g} s"
     return "\n".join(
         [

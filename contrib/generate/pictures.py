@@ -19,7 +19,8 @@ from tests.support.pages.browser import launch_chromium
 from tests.support.pages.dashboard_test_server import RunningDashboard, run_test_dashboard_server
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
-WIDE, NARROW = (1366, 900), (390, 780)
+WIDE = (1366, 900)
+NARROW = (390, 780)
 PAGES = (
     *("/", "/certificates", "/guests", "/processes", "/approvals", "/continuity"),
     *(

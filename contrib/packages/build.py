@@ -38,7 +38,8 @@ def pack_all(
     release = f"{get_installed_version()}-{revision}"
     for architecture in architectures:
         with tempfile.TemporaryDirectory() as work:
-            files, target = Path(work, "tree"), TARGETS[architecture]
+            files = Path(work, "tree")
+            target = TARGETS[architecture]
             tree.lay_out(files, target, revision)
             for name in format_names:
                 pack, _, _ = FORMATS[name]

@@ -4,8 +4,11 @@ import re
 import struct
 from typing import NamedTuple
 
-_PT_LOAD, _PT_DYNAMIC = 1, 2
-_DT_NEEDED, _DT_STRTAB, _DT_STRSZ = 1, 5, 10
+_PT_LOAD = 1
+_PT_DYNAMIC = 2
+_DT_NEEDED = 1
+_DT_STRTAB = 5
+_DT_STRSZ = 10
 
 
 class _Segment(NamedTuple):
@@ -27,7 +30,8 @@ def _read_dynamic(binary: bytes) -> tuple[list[tuple[int, int]], bytes]:
     (dynamic,) = (segment for segment in segments if segment.kind == _PT_DYNAMIC)
     table = binary[dynamic.offset : dynamic.offset + dynamic.size]
     entries = list(struct.iter_unpack("<qQ", table))
-    address, size = dict(entries)[_DT_STRTAB], dict(entries)[_DT_STRSZ]
+    address = dict(entries)[_DT_STRTAB]
+    size = dict(entries)[_DT_STRSZ]
     load = next(s for s in segments if s.kind == _PT_LOAD and 0 <= address - s.address < s.size)
     start = load.offset + address - load.address
     return entries, binary[start : start + size]

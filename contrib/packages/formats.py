@@ -30,7 +30,8 @@ def pack_deb(tree: Path, target: Target, release: str, out: Path, *, compress: b
     with _link_copy(tree) as copy:
         put(copy / "usr/share/doc/certmesh/copyright", (DEBIAN / "copyright").read_bytes())
         put(copy / "usr/share/lintian/overrides/certmesh", (DEBIAN / "overrides").read_bytes())
-        sums, size_bytes = [], 0
+        sums = []
+        size_bytes = 0
         for path in sorted(copy.rglob("*"), key=str):
             if path.is_file() and not path.is_symlink():
                 content = path.read_bytes()

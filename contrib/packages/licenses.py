@@ -32,7 +32,8 @@ _WORD_LIST = (
 
 def collect(target: Target, downloads: Path, runtime: Path) -> None:
     """Write `licenses/` with a directory for each component, and the index `COMPONENTS`."""
-    directory, packages = runtime / "licenses", runtime / targets.SITE_PACKAGES
+    directory = runtime / "licenses"
+    packages = runtime / targets.SITE_PACKAGES
     pins = targets.read_pins(target.name)
     for pin in (*pins, *targets.read_pins("notices")):
         if pin.license != "blessing":  # SQLite is in the public domain

@@ -59,7 +59,8 @@ def prepare(target: Target) -> Path:
 
 def _select_requirements() -> str:
     """Return the pins of what certmesh needs at run time."""
-    needed, pending = set(POSTGRES), [DISTRIBUTION]
+    needed = set(POSTGRES)
+    pending = [DISTRIBUTION]
     while pending:
         if (name := canonicalize_name(pending.pop())) not in needed:
             needed.add(name)
@@ -117,7 +118,8 @@ def _relocate_package(package: Path) -> None:
     """Replace conda's build directory, where OpenSSL would look for its settings and modules."""
     for entry in json.loads((package / "info/paths.json").read_bytes())["paths"]:
         if placeholder := entry.get("prefix_placeholder"):
-            file, is_binary = package / entry["_path"], entry["file_mode"] == "binary"
+            file = package / entry["_path"]
+            is_binary = entry["file_mode"] == "binary"
             file.write_bytes(relocate(file.read_bytes(), placeholder.encode(), is_binary=is_binary))
 
 

@@ -54,7 +54,8 @@ class AccountHandler:
         self, request: HTTPRequest, signed: VerifiedJWS
     ) -> HTTPResponse:
         """Return the account that signed the request, change its contact or deactivate it."""
-        signer, content = _require_own_account(request, signed), signed.decoded_payload
+        signer = _require_own_account(request, signed)
+        content = signed.decoded_payload
         if content.get("status") == "deactivated":
             account = await self._primary.request(
                 acme.DeactivateACMEAccount(signer), acme.ACMEAccount
@@ -78,7 +79,8 @@ class AccountHandler:
 
     async def change_account_key(self, _request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Change an account's key to the one that signed the inner JWS (RFC 8555, 7.3.5)."""
-        signer, inner = signed.signing_account, _parse_payload_as_jws(signed.message.payload)
+        signer = signed.signing_account
+        inner = _parse_payload_as_jws(signed.message.payload)
         if inner.header.jwk is None:
             raise make_malformed_error("the inner JWS must contain the new key in jwk")
         jws.check_protected_header(inner.header, signed.message.header.url)

@@ -6,8 +6,10 @@ An order takes nine requests on one connection, each with a signature to verify.
 from broker.common.settings.sections import ListenSettings
 from workers.shared.httpserver.limits import HTTPServerLimits, cap_connections_to_fd_limit
 
-ARRIVALS_BURST, ARRIVALS_EVERY_MS = 128, 50
-REQUESTS_BURST, REQUESTS_EVERY_MS = 400, 10
+ARRIVALS_BURST = 128
+ARRIVALS_EVERY_MS = 50
+REQUESTS_BURST = 400
+REQUESTS_EVERY_MS = 10
 
 
 def build_acme_server_limits(listen: ListenSettings) -> HTTPServerLimits:

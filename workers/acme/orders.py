@@ -93,7 +93,8 @@ class OrderHandler:
         if not isinstance(csr, str):
             raise problems.make_malformed_error("the csr field is missing")
         order_id = request.parameters["order"]
-        csr_der, own_key = decode_base64url(csr, "csr"), signed.key.spki_hash
+        csr_der = decode_base64url(csr, "csr")
+        own_key = signed.key.spki_hash
         broker_request = wire.FinalizeACMEOrder(signed.signing_account, order_id, csr_der, own_key)
         return _build_order_response(
             signed.base_url, await self._request_order_from_primary(broker_request)
@@ -101,7 +102,8 @@ class OrderHandler:
 
     async def certificate(self, request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Return the certificate chain. The `/short` form omits the path to a previous root."""
-        order_id, short = request.parameters["order"], "form" in request.parameters
+        order_id = request.parameters["order"]
+        short = "form" in request.parameters
         if short and request.parameters["form"] != "short":
             raise NotFoundError("no such certificate chain")
         broker_request = wire.GetACMECertificate(signed.signing_account, order_id)
@@ -157,7 +159,8 @@ class OrderHandler:
     async def revoke(self, _request: HTTPRequest, signed: VerifiedJWS) -> HTTPResponse:
         """Revoke a certificate. The request is signed by an account or by the certificate's key."""
         content = signed.decoded_payload
-        certificate, reason = content.get("certificate"), content.get("reason")
+        certificate = content.get("certificate")
+        reason = content.get("reason")
         if not isinstance(certificate, str):
             raise problems.make_malformed_error("the certificate field is missing")
         if reason is not None and (type(reason) is not int or reason not in REVOCATION_REASONS):

@@ -25,7 +25,8 @@ async def watch(paths: Paths, outbound: OutboundSettings, broker: BrokerRequeste
                 error = await _try_provider(paths, outbound, config.issuer)
                 if has_failed or not error:
                     await broker.ask(ReportProvider(config.issuer, error), Ack)
-            has_failed, delay_s = bool(error), RETRY_S if error else INTERVAL_S
+            has_failed = bool(error)
+            delay_s = RETRY_S if error else INTERVAL_S
         await asyncio.sleep(delay_s)
 
 

@@ -44,7 +44,9 @@ def post_webhook_request(
         WorkerShuttingDownError: The process was asked to stop.
         LeaseLostError: The request was reassigned to another worker.
     """
-    url, context, sockets = config.url, config.get_context(), OpenSockets()
+    url = config.url
+    context = config.get_context()
+    sockets = OpenSockets()
     headers = {
         "Accept": "application/json",
         "Content-Type": "application/json",

@@ -179,10 +179,13 @@ class DashboardAuthenticator:
                 return await self._tokens(caller, credentials)
         if credentials.scope == "none":
             return caller
-        by_certificate, holder, command = session is None, "this session", "certmesh open"
+        by_certificate = session is None
+        holder = "this session"
+        command = "certmesh open"
         if session is None:
             person, session = await self._authenticate_certificate(credentials)
-            holder, command = person, f"certmesh dashboard grant {person}"
+            holder = person
+            command = f"certmesh dashboard grant {person}"
         else:
             await self._check_session(session, changes=credentials.changes)
         check_same_origin(credentials, "https" if self._sessions.https else "http")

@@ -93,7 +93,8 @@ class DashboardServer:
         """Load the site and return a function that routes each request to the pages or the API."""
         site = build()
         self._history_task = asyncio.create_task(site.history.run(broker))
-        pages, guard = RouteTable(site.routes()), DashboardAuthenticator(site.sessions, broker)
+        pages = RouteTable(site.routes())
+        guard = DashboardAuthenticator(site.sessions, broker)
         common = (broker, identify_caller_by_address, limits, self._log_auth_failure)
         page_dispatcher = WarningDispatcher(
             pages, *common, guard=guard, render_error=site.render_error_page

@@ -74,7 +74,9 @@ class _NotForwardedError(Exception):
     def __init__(
         self, reason: str = "", *, is_transient: bool = False, retry_after_ms: int = 0
     ) -> None:
-        self.reason, self.is_transient, self.retry_after_ms = reason, is_transient, retry_after_ms
+        self.reason = reason
+        self.is_transient = is_transient
+        self.retry_after_ms = retry_after_ms
 
 
 class _PrimaryUnreachableError(_NotForwardedError):
@@ -125,7 +127,8 @@ class ForwardingClient:
         if isinstance(request, PRIMARY_READS):
             with contextlib.suppress(_NotForwardedError, _OutcomeUnknownError):
                 return await self._forward(call, kind, keep_reply=False)
-        deadline_ms, unknown = boottime_ms() + timeout_ms, ""
+        deadline_ms = boottime_ms() + timeout_ms
+        unknown = ""
         while True:
             try:
                 reply = await self._broker.ask(
@@ -236,7 +239,8 @@ def _add_reason(
 ) -> errors.NotPrimaryError:
     if not failure.reason:
         return refusal
-    hint, reason = refusal.hint, refusal.reason
+    hint = refusal.hint
+    reason = refusal.reason
     if isinstance(failure, _PrimaryUnreachableError):
         hint = (
             "if the primary is running, run this command there; otherwise try again once a "

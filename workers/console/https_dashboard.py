@@ -47,7 +47,8 @@ class HTTPSDashboard:
         """
         if self._closing is not None:
             await self._closing
-        server, listen = self._dashboard.server, self._settings.listen
+        server = self._dashboard.server
+        listen = self._settings.listen
         context, names = self._load_certificate()
         if server.is_open:
             server.swap_tls_context(context)

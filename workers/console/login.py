@@ -12,7 +12,8 @@ def build_login_routes(paths: Paths, outbound: OutboundSettings) -> tuple[routes
     async def enable(
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
-        wanted, operator = request.get_typed_body(wire.LoginConfig), request.caller.operator
+        wanted = request.get_typed_body(wire.LoginConfig)
+        operator = request.caller.operator
         check = routes.validate_request(wire.EnableLogin(wanted, operator, check_only=True))
         kept = (await broker.ask(check, wire.LoginChanged)).config or wanted
         if (kept.client_secret, kept.trust_email) != (wanted.client_secret, wanted.trust_email):

@@ -47,7 +47,8 @@ class LoginLinkHandler:
     async def _create_one_time_login_link(
         self, request: HTTPRequest, _broker: BrokerRequester
     ) -> HTTPResponse:
-        body, operator = request.get_typed_body(OpenDashboardSessionBody), request.caller.operator
+        body = request.get_typed_body(OpenDashboardSessionBody)
+        operator = request.caller.operator
         sessions, origin = await self._open_dashboard(body)
         secret = sessions.create_login_link(operator, body.scopes, boottime_ms())
         link = DashboardLoginLink(

@@ -23,7 +23,9 @@ async def _list_scrape_targets(
     request: routes.HTTPRequest, broker: routes.BrokerRequester
 ) -> routes.HTTPResponse:
     """Return all active members, fetched in pages so that the broker stays responsive."""
-    port, groups, after = request.get_int_query_parameter("port"), [], ""
+    port = request.get_int_query_parameter("port")
+    groups = []
+    after = ""
     while True:
         page = await broker.ask(ListMembers(after=after, limit=PAGE_SIZE), MembersView)
         groups += [

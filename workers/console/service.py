@@ -146,7 +146,8 @@ class ConsoleService:
         def load_site() -> "DashboardSite":
             from workers.console.site.service import DashboardSite  # noqa: PLC0415 (lazy import)
 
-            api, changes = self._api.routes, self._broker.changes
+            api = self._api.routes
+            changes = self._broker.changes
             return DashboardSite(
                 sessions, self._settings, self._paths, api, changes, self._load_links
             )

@@ -17,7 +17,8 @@ def build_release_route(paths: Paths) -> routes.Route:
     async def release(
         request: routes.HTTPRequest, broker: routes.BrokerRequester
     ) -> routes.HTTPResponse:
-        label, body = request.parameters["name"], request.get_typed_body(wire.ReleaseServiceBody)
+        label = request.parameters["name"]
+        body = request.get_typed_body(wire.ReleaseServiceBody)
         own = routes.validate_request(
             wire.ReleaseService(
                 label, body.names, None, body.serial, body.requests_only, body.dry_run

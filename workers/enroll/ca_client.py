@@ -52,7 +52,8 @@ class CAClient(msgspec.Struct):
 
     def fetch_server_time(self) -> RemoteTime | None:
         """Return the server's time, or None if it is unreachable or not certified by this CA."""
-        target, root = self.target, x509.load_der_x509_certificate(self.root)
+        target = self.target
+        root = x509.load_der_x509_certificate(self.root)
         roots = (root.public_bytes(Encoding.PEM).decode(),)
         with contextlib.suppress(OSError, http.client.HTTPException, TypeError, ValueError):
             return fetch_remote_time(target.addresses[0], target.port, roots, target.server_name)
@@ -95,10 +96,8 @@ class CAClient(msgspec.Struct):
 
     def poll(self, ticket_id: str, secret: str) -> JoinAnswer:
         """Return the current status of a pending join request."""
-        headers, urls = (
-            {"Authorization": f"Bearer {secret}"},
-            self._list_candidate_urls(f"/v1/join/{ticket_id}"),
-        )
+        headers = {"Authorization": f"Bearer {secret}"}
+        urls = self._list_candidate_urls(f"/v1/join/{ticket_id}")
         return self._send_request_to_verified_key_holder(
             "the ticket", lambda session: session.get(urls, JoinAnswer, headers=headers)
         )
@@ -127,10 +126,8 @@ class CAClient(msgspec.Struct):
         return answer
 
     def _post_join_request(self, body: JoinBody) -> JoinAnswer:
-        secret_name, urls = (
-            f"the {'invite' if body.invite else 'TOTP code'}",
-            self._list_candidate_urls("/v1/join"),
-        )
+        secret_name = f"the {'invite' if body.invite else 'TOTP code'}"
+        urls = self._list_candidate_urls("/v1/join")
         return self._send_request_to_verified_key_holder(
             secret_name, lambda session: session.post(urls, body, JoinAnswer)
         )

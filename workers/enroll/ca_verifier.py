@@ -100,12 +100,11 @@ class KeyHolderVerifier:
 
         Failed or invalid replies are ignored.
         """
-        source, deadline_ms = (
-            key_holders.find_by_certificate(body, self._bundle_server),
-            boottime_ms() + OTHER_HOLDERS_TIMEOUT_MS,
-        )
+        source = key_holders.find_by_certificate(body, self._bundle_server)
+        deadline_ms = boottime_ms() + OTHER_HOLDERS_TIMEOUT_MS
         for holder in body.key_holders:
-            endpoint, left_ms = holder.endpoint, deadline_ms - boottime_ms()
+            endpoint = holder.endpoint
+            left_ms = deadline_ms - boottime_ms()
             if holder is source or left_ms <= 0:
                 continue
             query = f"{PATH}?after={body.bundle_sequence}&term={body.head.term}"

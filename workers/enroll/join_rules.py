@@ -245,7 +245,8 @@ def parse_ca_url(url: str) -> tuple[str, int]:
         parts = urlsplit(url if "://" in url else f"https://{url}")
         port = parts.port or ENROLL_PORT
     except ValueError:
-        parts, port = urlsplit(""), 0
+        parts = urlsplit("")
+        port = 0
     if parts.scheme != "https" or not parts.hostname or parts.path not in {"", "/"}:
         raise errors.MalformedMessageError(
             f"{url!r} is not a valid CA URL", hint="use the form https://HOST:7642"

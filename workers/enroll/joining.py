@@ -136,7 +136,8 @@ class JoinAttempt:
         )
 
     def _join_through(self, ca: CAClient, request: join_rules.EnrollRequest) -> int:
-        target, host = ca.target, ca.target.host
+        target = ca.target
+        host = ca.target.host
         self._emit_once({"kind": "fingerprint", "pin": compute_sha256_fingerprint(ca.root)})
         if request.probe:
             return Exit.OK
@@ -293,7 +294,8 @@ class JoinAttempt:
         """Return the addresses and ports that this host will advertise."""
         listen = self._settings.listen
         source_addresses = tuple(filter(None, (find_local_source_address(target),)))
-        listeners, configured = (listen.mesh, listen.enroll), self._settings.node.addresses
+        listeners = (listen.mesh, listen.enroll)
+        configured = self._settings.node.addresses
         return NodeEndpoint(
             host=target.host,
             addresses=choose_advertised_addresses(configured, listeners, source_addresses),

@@ -70,7 +70,8 @@ class ZeroconfBackend:
         self._changes: dict[str, bool] = {}
         self._published: ServiceInfo | None = None
         self._interfaces = discovery.interfaces
-        self._addresses, self._networks = detect_addresses(), list_directly_connected_networks()
+        self._addresses = detect_addresses()
+        self._networks = list_directly_connected_networks()
         self.zeroconf = open_zeroconf(discovery)
         try:
             self.browser = ServiceBrowser(
@@ -83,7 +84,8 @@ class ZeroconfBackend:
     def announce(self, announcement: MDNSAnnouncement) -> None:
         """Register the service, or update its records if the name is unchanged."""
         info = self._build_service_info(announcement)
-        old, self._published = self._published, info
+        old = self._published
+        self._published = info
         if old is not None and old.name == info.name:
             self.zeroconf.update_service(info)
             return
@@ -100,7 +102,8 @@ class ZeroconfBackend:
 
     def withdraw(self) -> None:
         """Unregister the service, if one is registered."""
-        old, self._published = self._published, None
+        old = self._published
+        self._published = None
         if old is not None:
             self.zeroconf.unregister_service(old)
 

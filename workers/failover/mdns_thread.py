@@ -73,7 +73,8 @@ class MDNSThread:
         `pin` is our root fingerprint, which identifies the mDNS records of our own CA.
         """
         with self._lock:
-            self._desired, self._pin = announcement, pin
+            self._desired = announcement
+            self._pin = pin
             self._lease_expires_ms = Millis(boottime_ms() + self._lease_ms)
         self._wake.set()
         if not self._thread.ident and not self._closing:
@@ -155,7 +156,8 @@ class MDNSThread:
             log(EventName.PRIMARY_WITHDRAWN, reason=reason)
         elif desired is not None and desired != self._announced:
             backend.announce(desired)
-            self._announced, self._refresh_at_ms = desired, Millis(now + REFRESH_MS)
+            self._announced = desired
+            self._refresh_at_ms = Millis(now + REFRESH_MS)
             log(EventName.PRIMARY_ANNOUNCED, instance=desired.instance, txt=str(desired.txt))
         elif self._announced is not None and now >= self._refresh_at_ms:
             self._refresh_at_ms = Millis(now + REFRESH_MS)
@@ -201,8 +203,10 @@ class MDNSThread:
         return compute_backoff_ms(self._failures - 1, self._backoff_ms, BACKOFF_MS_MAX)
 
     def _close_backend(self, reason: str) -> None:
-        backend, self._backend = self._backend, None
-        was_announced, self._announced = self._announced is not None, None
+        backend = self._backend
+        self._backend = None
+        was_announced = self._announced is not None
+        self._announced = None
         if backend is not None:
             with contextlib.suppress(Exception):
                 backend.close()

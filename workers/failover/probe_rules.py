@@ -52,7 +52,8 @@ def parse_mdns_record(
     dialable = tuple(a for a in addresses if _is_lan_address(a, networks))[:HINT_ADDRESSES_MAX]
     if not dialable or port is None or not 0 < port < 65536:  # noqa: PLR2004 (port range)
         return None
-    role, term = _decode_txt_record_value(txt, b"role"), _decode_txt_record_value(txt, b"term")
+    role = _decode_txt_record_value(txt, b"role")
+    term = _decode_txt_record_value(txt, b"term")
     fingerprint = _decode_txt_record_value(txt, b"fingerprint")
     return failover_probes.DiscoveredMDNSService(
         instance=sanitize_text(instance, LABEL_LENGTH_MAX),

@@ -9,9 +9,11 @@ from broker.common.errors import UnavailableError
 from broker.common.settings.sections import ListenSettings
 from workers.shared.httpserver.limits import HTTPServerLimits, cap_connections_to_fd_limit
 
-ARRIVALS_BURST, ARRIVALS_EVERY_MS = 128, 50
+ARRIVALS_BURST = 128
+ARRIVALS_EVERY_MS = 50
 """The burst lets all members behind one address reconnect at once after an outage."""
-REQUESTS_BURST, REQUESTS_EVERY_MS = 400, 10
+REQUESTS_BURST = 400
+REQUESTS_EVERY_MS = 10
 LISTENER_COUNT = 2
 MEMBER_CONNECTIONS_MAX = 32_768
 """Each member keeps one connection to the mesh port of every key holder, and at times a second."""

@@ -42,7 +42,8 @@ def read_from_certificate(der: bytes, decoded: dict[str, Any], address: str) -> 
     """
     host = _get_certificate_host_name(decoded)
     try:
-        serial, not_after = int(decoded["serialNumber"], 16), decoded["notAfter"]
+        serial = int(decoded["serialNumber"], 16)
+        not_after = decoded["notAfter"]
         until = UnixSeconds(ssl.cert_time_to_seconds(not_after))
     except (KeyError, ValueError):
         raise NotAMemberError("cannot parse the client certificate") from None

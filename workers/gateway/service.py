@@ -132,7 +132,8 @@ class Gateway:
         await asyncio.gather(*(server.close() for server in servers), *check)
 
     def _swap_tls_contexts(self, material: TLSMaterial, contexts: TLSContexts) -> None:
-        self._material, self._contexts = material, contexts
+        self._material = material
+        self._contexts = contexts
         for server, context in ((self.enroll, contexts.enroll), (self.mesh, contexts.mesh)):
             if server.is_open:
                 server.swap_tls_context(context)

@@ -140,7 +140,8 @@ class NotifyLoop:
             self._notify, self._paths, {}, self._outbound
         )
         waiting = item.waiting if isinstance(item, wire.SendNotification) else ()
-        senders, timeout_ms = self._senders, self._notify.timeout.ms
+        senders = self._senders
+        timeout_ms = self._notify.timeout.ms
         if waiting and waiting[0].startswith(LENT_PREFIX):
             lent, files = self._fetch_lent_targets(ctx)
             by_kind = _load_senders(lent, self._paths, files, self._outbound)
@@ -173,7 +174,8 @@ class NotifyLoop:
 
         if attempt.started or boottime_ms() < self._next_send_ms.get(attempt.target, 0):
             return
-        sockets, attempt.started = OpenSockets(), True
+        sockets = OpenSockets()
+        attempt.started = True
         deliver = partial(attempt.sender.deliver, attempt.item.notice, sockets)
         calls.start(attempt.lease.lease_id, sockets, deliver, attempt.timeout_ms)
 

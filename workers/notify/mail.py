@@ -23,7 +23,8 @@ from workers.notify import credentials, message_formats
 from workers.shared.peers.abortable_sockets import OpenSockets
 
 PORTS = {"smtp": 25, "smtps": 465, "smtp+plain": 25}
-AUTH_CONTINUE, AUTH_ACCEPTED = 334, 235
+AUTH_CONTINUE = 334
+AUTH_ACCEPTED = 235
 REPLY_LENGTH_MAX = 160
 TIMED_OUT = "timed out"
 
@@ -80,7 +81,8 @@ class MailSender(msgspec.Struct, frozen=True):
     @contextlib.contextmanager
     def _connect_to_smtp_server(self, sockets: OpenSockets) -> Iterator[smtplib.SMTP]:
         parts = urlsplit(self.target.url)
-        timeout_s, name = self.timeout_s, _get_sender_domain(self.target)
+        timeout_s = self.timeout_s
+        name = _get_sender_domain(self.target)
         context = credentials.build_tls_context(self.target, self.paths)
         smtp = (
             smtplib.SMTP_SSL(local_hostname=name, timeout=timeout_s, context=context)
@@ -126,9 +128,11 @@ def _log_in(smtp: smtplib.SMTP, user: bytes, password: bytes) -> None:
         return
     offered = smtp.esmtp_features.get("auth", "").upper().split()
     if "PLAIN" in offered:
-        mechanism, answers = "PLAIN", [b"\0" + user + b"\0" + password]
+        mechanism = "PLAIN"
+        answers = [b"\0" + user + b"\0" + password]
     elif "LOGIN" in offered:
-        mechanism, answers = "LOGIN", [user, password]
+        mechanism = "LOGIN"
+        answers = [user, password]
     else:
         raise message_formats.NotificationSendError(
             "server offers neither AUTH PLAIN nor AUTH LOGIN"

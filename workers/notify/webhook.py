@@ -70,7 +70,8 @@ class HTTPSender(msgspec.Struct, frozen=True):
             body = msgspec.json.encode(chat.BODY_BUILDERS[target.kind](notice))
             headers = {"Content-Type": "application/json", NOTICE_HEADER: notice.notice_id}
         authentication = self._build_authentication_headers(body)
-        url, context = _build_post_url(target), credentials.build_tls_context(target, self.paths)
+        url = _build_post_url(target)
+        context = credentials.build_tls_context(target, self.paths)
         try:
             session = external_post.open_session(
                 context, url, sockets, self.outbound, allow_http=target.allow_http

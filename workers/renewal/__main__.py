@@ -10,7 +10,8 @@ from broker.common.runtime.privileges import HOOK_PRIVILEGES
 from workers.renewal.loop import RenewalLoop
 from workers.shared.loop import run_worker
 
-TEST_HOOK, TEST_LISTS = "--test-hook", "--test-lists"
+TEST_HOOK = "--test-hook"
+TEST_LISTS = "--test-lists"
 
 
 def main() -> int:

@@ -291,7 +291,8 @@ class CertificateDeployer(msgspec.Struct, dict=True):
             self.hooks.clear_finished_hook_attempts()
 
     def _find_interrupted(self) -> LiveCertificate | None:
-        live, state = self.store.load_live_certificate(), self.state_file.read()
+        live = self.store.load_live_certificate()
+        state = self.state_file.read()
         if live is None or not _describes(state, live):
             return live
         is_left_to_checks = state.progress.phase == "waiting" and self.rules.is_slow

@@ -33,10 +33,8 @@ class CertificateMonitorLock:
         """
         if self.try_acquire_or_keep_lock():
             return True
-        was_missing, self._certificate_was_missing = (
-            self._certificate_was_missing,
-            ctx.node().expires_at is None,
-        )
+        was_missing = self._certificate_was_missing
+        self._certificate_was_missing = ctx.node().expires_at is None
         return was_missing and self._certificate_was_missing
 
     def try_acquire_or_keep_lock(self) -> bool:

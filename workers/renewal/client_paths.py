@@ -94,7 +94,8 @@ class ClientPaths:
         config: ServiceDescription | None = None,
     ) -> None:
         self._wildcards_file = directory / WILDCARDS_FILE
-        self._prober, self._target = prober, target
+        self._prober = prober
+        self._target = target
         self._budget = port_budget.PortBudgetShare(target, config)
         self._listeners = _Listeners()
         self._paths: deque[tuple[str, ProbeResult]] = deque()
@@ -217,7 +218,8 @@ class ClientPaths:
 
     def _find_unknown_names(self, serial: str, names: Sequence[str]) -> dict[str, ProbeResult]:
         """Return the invented names for which the server has never had a site, and its answers."""
-        unknown, served = {}, []
+        unknown = {}
+        served = []
         with contextlib.suppress(OSError):
             served = self._wildcards_file.read_text("ascii", "replace").splitlines()
         for name in names:

@@ -113,7 +113,8 @@ class ExpiredRenewalClient(msgspec.Struct, frozen=True):
             )
         body = sign_renewal_request(live, self.membership.mesh_id, csr)
         errors: list[tuple[str, MeshError]] = []
-        queue, may_follow = list(item.doors), True
+        queue = list(item.doors)
+        may_follow = True
         tried: set[tuple[str, tuple[str, ...]]] = set()
         while queue:
             endpoint = queue.pop(0)

@@ -93,7 +93,8 @@ class HookSet:
         Raises:
             WorkerShuttingDownError: A shutdown interrupted a hook or prevented it from starting.
         """
-        trigger, runs = self._build_event_occurrence_key(event, environment), []
+        trigger = self._build_event_occurrence_key(event, environment)
+        runs = []
         for command in self._list_hook_commands(stage, event):
             if self._record_start_if_hook_should_run(command, trigger):
                 run = self._run_hook_with_retries(command, event, environment, retry=retry)

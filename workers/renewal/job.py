@@ -225,7 +225,8 @@ class LocalRenewalRunner(msgspec.Struct):
                 body.use,
             )
             return self.ctx.ask(request, RenewalAnswer).issued
-        primary, path = self._get_primary_endpoint(), f"/v1/services/{label}/renew"
+        primary = self._get_primary_endpoint()
+        path = f"/v1/services/{label}/renew"
         try:
             return self._post_to_peer(primary, path, body, RenewalAnswer).issued
         except NotFoundError as error:
@@ -274,7 +275,8 @@ class LocalRenewalRunner(msgspec.Struct):
                 raise AssertionError("not a local work item")
 
     def _generate_key_and_csr(self) -> wire.RekeyResult:
-        csr, live = self._prepare_csr(), self.deployer.store.load_live_certificate()
+        csr = self._prepare_csr()
+        live = self.deployer.store.load_live_certificate()
         if live is None:
             return wire.RekeyResult(csr)
         leaf = x509.load_pem_x509_certificate(live.cert.read_bytes()).public_bytes(Encoding.DER)
@@ -285,7 +287,8 @@ class LocalRenewalRunner(msgspec.Struct):
     def _renew_own_certificate(
         self, lease_id: int, item: wire.RenewOwnCertificate
     ) -> wire.InstallResult | wire.WorkFailed:
-        undeployed, issuer = self._find_undeployed_certificate(item), item.primary
+        undeployed = self._find_undeployed_certificate(item)
+        issuer = item.primary
         if item.fresh:
             self.deployer.reset_retries()
         if undeployed is not None and self._is_paused(undeployed):
@@ -315,7 +318,8 @@ class LocalRenewalRunner(msgspec.Struct):
 
     def _is_paused(self, undeployed: LiveCertificate) -> bool:
         """The node itself needs the live certificate, so a pause ends a day before its expiry."""
-        live, now = self.deployer.store.load_live_certificate(), wall_clock_s()
+        live = self.deployer.store.load_live_certificate()
+        now = wall_clock_s()
         revoked = RevokedSerials(self.ctx.paths.trust / CRL_FILE)
         if live is None or live.not_after - now <= DAY_S or live.serial in revoked:
             return False
@@ -325,7 +329,8 @@ class LocalRenewalRunner(msgspec.Struct):
         self, lease_id: int, item: wire.RenewOwnCertificate
     ) -> tuple[IssuedCertificateChain, NodeEndpoint | None]:
         """Obtain a new certificate. Return it with its issuer (None for the local broker)."""
-        issuer, csr = outcomes.get_issuer_endpoint(item), self._prepare_csr()
+        issuer = outcomes.get_issuer_endpoint(item)
+        csr = self._prepare_csr()
         if item.by_old_key:
             return self._renew_expired_certificate(item, csr)
         if issuer is None:
@@ -454,7 +459,8 @@ class LeaseExtendingWaiter:
 
 
 def build_local_renewal_runner(ctx: WorkerContext, membership: Membership) -> LocalRenewalRunner:
-    settings, paths = ctx.settings, ctx.paths
+    settings = ctx.settings
+    paths = ctx.paths
     lease_renewer = LeaseRenewer(ctx)
     waiter = LeaseExtendingWaiter(ctx, lease_renewer)
     roots = load_trusted_roots(membership)

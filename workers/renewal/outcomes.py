@@ -27,7 +27,8 @@ POLL_INTERVAL_MS_MAX = 5000
 SPARE_POLL_INTERVAL_MS_MAX = 30_000
 """The same for a spare worker, which leaves those repairs to another one."""
 
-QUIET_AFTER_MS, QUIET_POLL_INTERVAL_MS = 60_000, 20_000
+QUIET_AFTER_MS = 60_000
+QUIET_POLL_INTERVAL_MS = 20_000
 """This long after the last event, the iterations ask the broker for work only this often."""
 
 RETRY_DELAY_MS = 1000
@@ -261,7 +262,9 @@ def describe_served_certificate_mismatch(probe: ProbeResult) -> str:
     """Describe a port that does not serve the expected certificate, in one line."""
     if probe.description:
         return probe.description
-    target, serial, audience = probe.target, probe.served_serial[:16], probe.audience
+    target = probe.target
+    serial = probe.served_serial[:16]
+    audience = probe.audience
     if not serial:
         return f"{target} is not responding" + (f" ({probe.problem})" if probe.problem else "")
     if probe.foreign_identity:

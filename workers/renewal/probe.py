@@ -39,7 +39,8 @@ _refusals: Final[Refusals] = {}
 """Shared by all probers, which may be created for a single probe."""
 _accepted: Final[dict[object, tuple[ServedCertificate, range]]] = {}
 """The verdicts on good chains, and the times at which each holds."""
-ACCEPTED_S, ACCEPTED_MAX = 600, 256
+ACCEPTED_S = 600
+ACCEPTED_MAX = 256
 
 ProbeFunction = Callable[[str, str], ServedCertificate]
 """Takes a target and a server name, and returns the certificate served there."""
@@ -173,7 +174,8 @@ def _examine(
     is_public: bool,
 ) -> ServedCertificate:
     """Judge a chain. One that was accepted is verified again only now and then, or at expiry."""
-    key, now = (chain, name, tuple(roots)), wall_clock_s()
+    key = (chain, name, tuple(roots))
+    now = wall_clock_s()
     served, valid = _accepted.get(key, (None, range(0)))
     if served is None or now not in valid:
         served = _verify(chain, name, roots, now, is_public=is_public)
@@ -192,7 +194,8 @@ def _verify(
 ) -> ServedCertificate:
     certificates = chain.certificates
     leaf = load_third_party_certificate(certificates[0])
-    serial, issuer = format(leaf.serial_number, "x"), chain_check.format_name(leaf.issuer)
+    serial = format(leaf.serial_number, "x")
+    issuer = chain_check.format_name(leaf.issuer)
     served = ServedCertificate(
         serial,
         address=chain.address,

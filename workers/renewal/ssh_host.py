@@ -39,7 +39,8 @@ from workers.shared.push_renewal.report import format_error_with_hint
 from workers.shared.ssh_krls import update_krls
 
 CHECK_INTERVAL_MS = 3_600_000
-RETRY_MS_MIN, RETRY_MS_MAX = 2_000, 600_000
+RETRY_MS_MIN = 2_000
+RETRY_MS_MAX = 600_000
 OVERDUE_AT = 0.7
 """After this fraction of a certificate's lifetime, not reaching the CA counts as a failure."""
 
@@ -189,10 +190,8 @@ class SSHHostMaintainer:
             raise errors.NotFoundError(
                 f"cannot read {server.host_key}", hint="as root: ssh-keygen -A"
             )
-        key, previous = (
-            parse_public_key(text, server.host_key),
-            _read_text(openssh.HOST_CERTIFICATE),
-        )
+        key = parse_public_key(text, server.host_key)
+        previous = _read_text(openssh.HOST_CERTIFICATE)
         try:
             answer = self._request(SSHHostKeyBody(key.line, proofs=server.proofs))
         except errors.MeshError as error:
@@ -200,7 +199,8 @@ class SSHHostMaintainer:
                 error, errors.ConflictError
             ) or not _is_certificate_usable_during_ca_outage(previous, key, view):
                 raise
-            answer, self._needs_retry = SSHHostCertificate(previous), True
+            answer = SSHHostCertificate(previous)
+            self._needs_retry = True
         issued = parse_certificate(answer.certificate)
         if issued is None or issued.key_hash != key.key_hash:
             raise errors.MalformedMessageError(

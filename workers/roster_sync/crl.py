@@ -87,7 +87,8 @@ class CRLSyncTask:
             node = ctx.node()
             if self._broker_boot_id != ctx.broker_boot_id():
                 # A restarted broker may have a new, empty ledger.
-                self._broker_boot_id, self._checked_at_ms = ctx.broker_boot_id(), None
+                self._broker_boot_id = ctx.broker_boot_id()
+                self._checked_at_ms = None
             if (
                 node.mesh is None
                 or ctx.stopping()
@@ -98,7 +99,8 @@ class CRLSyncTask:
             self._failed = False
         except peer_calls.PeerCallError as error:
             self._peers.log_failure(LOG_TOPIC, error)
-            self._failed, self._retry_in_ms = True, RETRY_DELAY_MS
+            self._failed = True
+            self._retry_in_ms = RETRY_DELAY_MS
             # Try the other port next. The enrollment port may be closed on purpose, and the mesh
             # port requires a valid certificate.
             self._port = "mesh" if self._port == "enroll" else "enroll"
@@ -107,7 +109,8 @@ class CRLSyncTask:
                 LOG_TOPIC,
                 peer_calls.PeerCallError("trust", f"cannot write the trust files: {error}"),
             )
-            self._failed, self._retry_in_ms = True, RETRY_DELAY_MS
+            self._failed = True
+            self._retry_in_ms = RETRY_DELAY_MS
         except (peer_calls.CallInterruptedError, MeshError):
             # Shutting down, or the local broker failed. The next iteration must check again.
             self._checked_at_ms = None
@@ -132,7 +135,8 @@ class CRLSyncTask:
             soon = changed or self._failed
             self._retry_in_ms = self._checked_at_ms + interval_ms - now_ms if soon else None
             return False
-        self._checked_at_ms, self._checked_version = now_ms, version
+        self._checked_at_ms = now_ms
+        self._checked_version = version
         return True
 
     def _sync_crls(self, ctx: WorkerContext, node: NodeView) -> None:
@@ -234,7 +238,8 @@ def _fetch_from_broker(ctx: WorkerContext) -> wire.CACertificatesAndCRLsReply:
 
 def _write_revoked_holders(ctx: WorkerContext) -> None:
     """Call this before writing the CRL, whose change makes TLS clients verify servers again."""
-    holders, file = ctx.ask(GetRevokedHolders(), RevokedHolders), ctx.paths.trust / HOLDERS_FILE
+    holders = ctx.ask(GetRevokedHolders(), RevokedHolders)
+    file = ctx.paths.trust / HOLDERS_FILE
     if holders != NO_HOLDERS or file.exists():
         _write_if_changed(file, msgspec.json.encode(holders).decode())
 
@@ -243,7 +248,8 @@ def _install_crls(ctx: WorkerContext, source: NodeEndpoint, data: bytes) -> wire
     """Send CRLs to the broker, in chunks if needed. Raises like `submit_peer_data_to_broker`."""
     offset = 0
     while True:
-        part, more = data[offset : offset + PART_BYTES], len(data) > offset + PART_BYTES
+        part = data[offset : offset + PART_BYTES]
+        more = len(data) > offset + PART_BYTES
         request = wire.InstallCRL(part, source.host, offset, more)
         answer = peer_calls.submit_peer_data_to_broker(
             ctx, source, request, wire.CRLInstalled, peer_calls.SHORT_TIMEOUT_MS

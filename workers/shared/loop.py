@@ -200,7 +200,8 @@ class WorkerContext:
             self.send_heartbeat(0)
 
     def _get_heartbeat_due_ms(self) -> int:
-        sent_ms, every_ms = self.status.beat_ms, self.client.beat_every_ms
+        sent_ms = self.status.beat_ms
+        every_ms = self.client.beat_every_ms
         return 0 if sent_ms is None else protocol.align_deadline_ms(sent_ms + every_ms, every_ms)
 
     def _get_heartbeat_deadline_ms(self) -> int:
@@ -363,10 +364,8 @@ class LoopRunner:
 
     def _has_broker_restarted(self) -> bool:
         """Return whether the broker has restarted, and so has lost what this worker reported."""
-        before, self._broker_boot_id = (
-            self._broker_boot_id,
-            self._ctx.broker_boot_id() or self._broker_boot_id,
-        )
+        before = self._broker_boot_id
+        self._broker_boot_id = self._ctx.broker_boot_id() or self._broker_boot_id
         return bool(before) and before != self._broker_boot_id
 
     def _is_iteration_due(self) -> bool:
@@ -384,7 +383,8 @@ class LoopRunner:
         return relevant
 
     def _run_iteration(self) -> None:
-        status, started_ms = self._ctx.status, boottime_ms()
+        status = self._ctx.status
+        started_ms = boottime_ms()
         try:
             result = self._loop.run_iteration(self._ctx)
         except MeshError as error:
@@ -414,7 +414,8 @@ class LoopRunner:
             log(EventName.ROUND_FAILED, detail=result.error)
         if not result.error:
             status.last_success_at = wall_clock_s()
-        status.last_error, status.state = result.error, result.state
+        status.last_error = result.error
+        status.state = result.state
 
     def _schedule_next_iteration(self, in_ms: int) -> None:
         self._ctx.status.due_ms = Millis(boottime_ms() + max(0, in_ms))

@@ -36,7 +36,9 @@ ALGORITHMS = (
 """Only asymmetric ones. A MAC's key would be the client secret, and a public client has none."""
 KEYS_MAX = 32
 CLOCK_WARNING_S = 60
-OK, BAD_REQUEST, NOT_FOUND = 200, 400, 404
+OK = 200
+BAD_REQUEST = 400
+NOT_FOUND = 404
 _CLIENT_ERRORS = frozenset({"invalid_client", "unauthorized_client"})
 _ISSUER_HINT = "check the issuer URL, and that the CA's machine can reach it"
 
@@ -68,7 +70,9 @@ class OIDCProvider:
     """Blocking requests to one provider. Use `ask` from an event loop."""
 
     def __init__(self, paths: Paths, outbound: OutboundSettings, issuer: str) -> None:
-        self._paths, self._outbound, self._issuer = paths, outbound, issuer
+        self._paths = paths
+        self._outbound = outbound
+        self._issuer = issuer
         self._sockets = OpenSockets()
         self._date = ""
 
@@ -78,7 +82,8 @@ class OIDCProvider:
         Raises:
             PeerUnreachableError: The provider did not answer in time, or its answer is unusable.
         """
-        loop, finished = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        finished = asyncio.Event()
         with contextlib.closing(ThreadedCalls[None, T]()) as calls:
             loop.add_reader(calls.wakeup.fileno(), finished.set)
             try:
@@ -263,7 +268,8 @@ def _find_forwarded_request(url: str, location: str) -> str:
     Dex checks the redirect URI and the scopes only there.
     """
     with contextlib.suppress(ValueError):
-        old, new = urlsplit(url), urlsplit(urljoin(url, location))
+        old = urlsplit(url)
+        new = urlsplit(urljoin(url, location))
         if location and old[:2] == new[:2] and parse_qs(old.query) == parse_qs(new.query):
             return new.geturl()
     return ""

@@ -107,7 +107,8 @@ def resolve_allowed_redirect(hop: RedirectHop, location: str) -> RedirectHop:
     current_url = f"{hop.scheme}://{f'[{hop.host}]' if ':' in hop.host else hop.host}{hop.path}"
     try:
         target = urlsplit(urljoin(current_url, location))
-        port, host = target.port, (target.hostname or "").rstrip(".")
+        port = target.port
+        host = (target.hostname or "").rstrip(".")
     except ValueError:
         raise _make_bad_redirect_error(hop, "to an invalid URL") from None
     if target.scheme not in PORTS:

@@ -67,7 +67,8 @@ def fetch_served_certificate(
     )
     if not chains:
         return GuestProbeResult(error=error_text)
-    found, unverified = list(chains), []
+    found = list(chains)
+    unverified = []
     for path in _list_other_paths(item, chains[0]):
         if (chain := _fetch(path, deadline_ms, register)) is None:
             unverified.append(path.label)

@@ -35,7 +35,8 @@ ACME_TLS = "acme-tls/1"
 ACME_IDENTIFIER = ObjectIdentifier("1.3.6.1.5.5.7.1.31")
 DIGEST_HEADER = bytes((0x04, 0x20))
 """DER header of a 32-byte OCTET STRING (RFC 8737, section 3)."""
-OK, REDIRECTS = 200, frozenset({301, 302, 303, 307, 308})
+OK = 200
+REDIRECTS = frozenset({301, 302, 303, 307, 308})
 
 S = TypeVar("S")
 

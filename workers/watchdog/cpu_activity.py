@@ -4,7 +4,9 @@ import contextlib
 from pathlib import Path
 from typing import NamedTuple
 
-_STATE, _USER_TICKS, _SYSTEM_TICKS = 0, 11, 12
+_STATE = 0
+_USER_TICKS = 11
+_SYSTEM_TICKS = 12
 """Fields of `stat`, counted from the one after the name."""
 
 
@@ -24,7 +26,8 @@ class ProcessActivity(NamedTuple):
 
 def read_activity(pid: int) -> ProcessActivity | None:
     """Return a process's activity, or None if it is unreadable."""
-    threads, states = Path(f"/proc/{pid}/task"), set()
+    threads = Path(f"/proc/{pid}/task")
+    states = set()
     try:
         main = _read_stat(threads / str(pid))
         status = (threads / f"{pid}/status").read_text(errors="replace").splitlines()

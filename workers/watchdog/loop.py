@@ -226,7 +226,8 @@ class Watchdog:
                 state.kill_reasons.pop(pid, None)
 
     def _build_process_snapshot(self, now_ms: Millis) -> report.ProcessSnapshot:
-        state, starts = self.state, ProcessStartHistory(self._paths.home)
+        state = self.state
+        starts = ProcessStartHistory(self._paths.home)
         recently_started = (
             row.program
             for row in state.rows
@@ -256,7 +257,8 @@ class Watchdog:
                 log(EventName.ROUND_FAILED, detail=error.detail)
             state.table_error = error.detail
             return False
-        state.stopping, state.table_error = False, ""
+        state.stopping = False
+        state.table_error = ""
         return True
 
     def _restart_fatal_program(self, row: restart_rules.ProcessInfo) -> None:

@@ -63,8 +63,10 @@ class ProcessSnapshot(msgspec.Struct, frozen=True):
     def _build_process_report_entry(
         self, row: restart_rules.ProcessInfo, now_ms: Millis
     ) -> SupervisedProcessEntry:
-        instance, last_exit = self.instances[row.program], self.exits.get(row.program)
-        start, repair = self.starts.get(row.program), self.repairs.get(row.program)
+        instance = self.instances[row.program]
+        last_exit = self.exits.get(row.program)
+        start = self.starts.get(row.program)
+        repair = self.repairs.get(row.program)
         backoff_ms = (
             start.wait_ms(now_ms) if start and row.state in restart_rules.RUNNING_STATES else 0
         )

@@ -110,7 +110,8 @@ class APIClient:
             name: quote_path_segment(getattr(request, field))
             for name, field in endpoint.path_fields.items()
         }
-        path, body = endpoint.path.format_map(segments), endpoint.build_body(request)
+        path = endpoint.path.format_map(segments)
+        body = endpoint.build_body(request)
         return cast("api.R", self.request(endpoint.method, path, endpoint.reply, body))
 
     def get(self, path: str, response_type: type[R]) -> R:
@@ -144,7 +145,8 @@ class APIClient:
 
         Retrying is safe because a `not_primary` error means that the request had no effect.
         """
-        deadline_ms, progress_text = 0, "waiting for the node"
+        deadline_ms = 0
+        progress_text = "waiting for the node"
         while True:
             with show_progress(progress_text):
                 status, raw, retry_after = self._send_with_retries(method, path, body)

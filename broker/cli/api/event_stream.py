@@ -27,7 +27,8 @@ class UnixConnection(http.client.HTTPConnection):
 
     def __init__(self, path: Path, timeout_s: float) -> None:
         super().__init__("localhost")
-        self._path, self._timeout_s = path, timeout_s
+        self._path = path
+        self._timeout_s = timeout_s
 
     @override
     def connect(self) -> None:

@@ -32,7 +32,8 @@ class TCPAPIClient(APIClient):
     def __init__(self, address: tuple[str, int], timeout_ms: int, token_file: Path) -> None:
         host, port = address
         super().__init__(Path(), timeout_ms, _build_unreachable_error(f"{host}:{port}"))
-        self._address, self._token_file = address, token_file
+        self._address = address
+        self._token_file = token_file
 
     @override
     def connect(self, timeout_s: float) -> socket.socket:

@@ -73,7 +73,8 @@ def cancel_requests(api: APIClient, service: str) -> None:
 def list_guests(api: APIClient, *, revoked: bool = False) -> list[wire.GuestListEntry]:
     """On a key holder, return all devices and services. A service has an `owner`."""
     guests: list[wire.GuestListEntry] = []
-    after, selection = "", "&revoked=true" if revoked else ""
+    after = ""
+    selection = "&revoked=true" if revoked else ""
     while True:
         view = api.get(f"/v1/guests?after={quote_path_segment(after)}{selection}", wire.GuestsView)
         guests += view.guests

@@ -113,7 +113,8 @@ def _build_approval_summary_rows(request: JoinApprovalRequest, now: int) -> list
     decision = (
         f"{request.state} by {request.operator}" if request.operator else _format_state(request)
     )
-    kind, is_service = REQUEST_KINDS.get(request.method), request.method == SERVICE_METHOD
+    kind = REQUEST_KINDS.get(request.method)
+    is_service = request.method == SERVICE_METHOD
     return [
         *([("request", kind)] if kind else ()),
         (_get_noun(request), request.host),
@@ -164,7 +165,8 @@ def _approve_or_deny_join_request(
     request = _find_pending_or_latest_request(api, approval_id)
     if share and request.method != SERVICE_METHOD:
         raise click.UsageError("--share applies only to the request of a service")
-    method, approve = request.method, verdict == "approve"
+    method = request.method
+    approve = verdict == "approve"
     is_by_name = approval_id.lower() == request.host
     if approve and is_by_name and (method, request.state) == (SERVICE_METHOD, "pending"):
         _require_not_replaced(ctx, api, request)
@@ -182,7 +184,8 @@ def _approve_or_deny_join_request(
         if view.approval.method == "acme" and view.approval.state == "approved":
             ctx.screen.print_note("the ACME client gets its certificate at its next attempt")
         elif method == SERVICE_METHOD and view.approval.state == "approved":
-            member, names = view.approval.source, ", ".join(view.approval.sans)
+            member = view.approval.source
+            names = ", ".join(view.approval.sans)
             ctx.screen.print_note(f"{member} gets a certificate for {names} at its next attempt")
 
 

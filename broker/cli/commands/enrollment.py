@@ -23,7 +23,8 @@ from broker.wire.enrollment import (
 from broker.wire.problems import ProblemCode
 
 MAX_CODE_ATTEMPTS = 3
-CODE_LENGTH_MIN, CODE_LENGTH_MAX = 6, 16
+CODE_LENGTH_MIN = 6
+CODE_LENGTH_MAX = 16
 
 
 @click.group(cls=CommandGroup)

@@ -191,7 +191,8 @@ def _differs_only_in_root_user(ctx: CLIContext, entry: Mapping[str, object]) -> 
 
 
 def _warn_if_hook_cannot_run(ctx: CLIContext, hook: HookSettings) -> None:
-    unit, is_timer = find_installed_systemd_unit(ctx.home), ctx.paths.timer.exists()
+    unit = find_installed_systemd_unit(ctx.home)
+    is_timer = ctx.paths.timer.exists()
     if problem := hook_problems.find_problem(ctx, ctx.settings, hook, unit, is_timer=is_timer):
         ctx.screen.warn(
             ProblemCode.HOOK_CANNOT_RUN,
@@ -206,7 +207,8 @@ def _save_in_settings(text: str, entry: Mapping[str, object], *, replace: bool) 
     Raises:
         ConflictError: A different hook has this name, and `replace` is not set.
     """
-    name, hooks = entry["name"], settings_file.parse_toml(text, "settings").get("hook", [])
+    name = entry["name"]
+    hooks = settings_file.parse_toml(text, "settings").get("hook", [])
     existing = next((table for table in hooks if table.get("name") == name), None)
     if existing is None:
         return settings_file.add_hook_table_to_toml(text, entry)
@@ -289,7 +291,8 @@ def allow_(ctx: CLIContext, *, name: str) -> int:
     Requires root. Adds a polkit rule that allows this action on this unit. If the node runs as
     root, sets the hook's user to root instead. `hook add` does this automatically when run as root.
     """
-    entry, is_root_node = _get_hook(ctx, name), hook_problems.is_root_node(ctx.settings)
+    entry = _get_hook(ctx, name)
+    is_root_node = hook_problems.is_root_node(ctx.settings)
     if is_root_node:
         grant = (
             polkit.parse_grant("root", entry.command)
@@ -357,7 +360,8 @@ def test(ctx: CLIContext, *, name: str) -> int:
     With sudo, it runs in the sandbox of the node's systemd unit, as it does after a renewal. Use -v
     to show its user and environment. Exits with status 1 if the hook fails.
     """
-    paths, unit = ctx.paths, find_installed_systemd_unit(ctx.home)
+    paths = ctx.paths
+    unit = find_installed_systemd_unit(ctx.home)
     has_shell_path = unit is None and not paths.timer.exists()
     process = run_python_module_in_subprocess(
         RENEWAL_MODULE,

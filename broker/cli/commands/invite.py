@@ -284,7 +284,8 @@ def revoke(
     hosts: tuple[str, ...] = ()
     if members:
         result = _revoke_with_members(ctx, api, resolved_id)
-        hosts, changed = result.members, result.changed
+        hosts = result.members
+        changed = result.changed
     else:
         changed = ctx.unless_done(lambda: api.call(RevokeInvite(resolved_id))) is not None
     if not ctx.json:

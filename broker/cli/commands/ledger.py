@@ -91,7 +91,8 @@ def _confirm_failover_risk(ctx: CLIContext) -> None:
 def _run_migrate_subprocess(
     ctx: CLIContext, params: LedgerMigrationParams
 ) -> LedgerMigrationResult:
-    paths, payload = ctx.paths, msgspec.json.encode(params)
+    paths = ctx.paths
+    payload = msgspec.json.encode(params)
     progress_text = (
         "checking the source and destination" if params.only_look else "copying the ledger"
     )

@@ -65,7 +65,8 @@ def logs(
     hook log`.
     """
     ctx.require_settings_file()
-    directory, levels = ctx.home / "log", LEVELS[LEVELS.index(level or "debug") :]
+    directory = ctx.home / "log"
+    levels = LEVELS[LEVELS.index(level or "debug") :]
     tail_bytes = READ_BYTES_MAX if level else min((lines + 32) * BYTES_PER_LINE, READ_BYTES_MAX)
     readers = {file: _LogReader(file) for file in _select_log_files(directory, programs)}
     _check_each_program_has_a_log(directory, programs)
@@ -79,7 +80,8 @@ def logs(
 
 def fork_log_follower(ctx: CLIContext) -> None:
     """Start a process that copies new log lines to standard output until this one exits."""
-    directory, parent = ctx.paths.log, os.getpid()
+    directory = ctx.paths.log
+    parent = os.getpid()
     readers = {file: _LogReader(file) for file in directory.glob("*.log")}
     for reader in readers.values():
         reader.read_tail(0)
@@ -173,7 +175,8 @@ class _LogReader:
     """Reads one program's log, and keeps its place across rotations."""
 
     def __init__(self, file: Path) -> None:
-        self._file, self._rotated = file, file.with_name(f"{file.name}.1")
+        self._file = file
+        self._rotated = file.with_name(f"{file.name}.1")
         self._inode = self._offset = 0
 
     def read_tail(self, size_bytes: int) -> list[LogEntry]:
@@ -220,7 +223,8 @@ class _LogReader:
                 f"cannot read {path}: {error.strerror}", hint="run the command as the node's user"
             ) from None
         content = content[: content.rfind(b"\n") + 1]
-        self._inode, self._offset = status.st_ino, start + len(content)
+        self._inode = status.st_ino
+        self._offset = start + len(content)
         lines = content.splitlines()[1 if start and from_end is not None else 0 :]
         modified_at = _format_time(datetime.fromtimestamp(status.st_mtime, UTC))
         return list(_parse_lines_backward(self._file.stem, lines, modified_at))[::-1]

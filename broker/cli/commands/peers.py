@@ -40,7 +40,8 @@ def _format_probe_row(probe: PeerProbeResult) -> tuple[str, ...]:
     report = probe.claim
     if report is None:
         return (probe.host, probe.address or "-", "-", probe.error or "no response", "-", "-")
-    role, state = report.role, _describe_peer_state(report)
+    role = report.role
+    state = _describe_peer_state(report)
     return (probe.host, probe.address, role, state, str(report.term), str(report.sequence))
 
 

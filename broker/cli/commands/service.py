@@ -78,7 +78,8 @@ def install(
     """
     if every is not None and not timer:
         raise click.UsageError("--every requires --timer")
-    every_s, system = 0, os.geteuid() == ROOT
+    every_s = 0
+    system = os.geteuid() == ROOT
     if timer:
         check_node_can_run_from_timer(ctx, every)
         every_s = every.s if every else DEFAULT_INTERVAL_S

@@ -127,7 +127,8 @@ def nominate(ctx: CLIContext, *, host: str, wait: Duration | None, share: bool) 
 
     HOST receives the CA key so that it can take over.
     """
-    api, started_ms = ctx.create_api_client(), boottime_ms()
+    api = ctx.create_api_client()
+    started_ms = boottime_ms()
     # The CA accepts a repeated nomination until the member has fetched the key.
     was_listed = ctx.json and any(line.host == host for line in api.call(ListStandbys()).lines)
     nominated = ctx.unless_done(lambda: api.call(NominateStandby(host, share=share)))
@@ -176,7 +177,9 @@ class _StandbyNominationWatcher:
     """Polls the state of a nominated standby and prints obstacles, or with -v each change."""
 
     def __init__(self, ctx: CLIContext, api: APIClient, host: str) -> None:
-        self._ctx, self._api, self._host = ctx, api, host
+        self._ctx = ctx
+        self._api = api
+        self._host = host
         self.state = ""
         self.reason = "no status received"
         self.hint = ""
@@ -199,7 +202,9 @@ class _StandbyNominationWatcher:
         needs_operator = bool(entry.hint) or entry.state in {"away", "locked", "unreachable"}
         if reason != self.reason and (needs_operator or self._ctx.verbose):
             self._ctx.screen.print_note(f"{self._host}  {reason}")
-        self.state, self.reason, self.hint = entry.state, reason, entry.hint
+        self.state = entry.state
+        self.reason = reason
+        self.hint = entry.hint
         return entry if entry.state == "ready" else None
 
 
@@ -273,7 +278,8 @@ def promote(ctx: CLIContext, *, force: bool, dry_run: bool, wait: Duration) -> i
     """
     if force and not dry_run:
         ctx.confirm(_choose_force_question(ctx))
-    api, started_ms = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS), boottime_ms()
+    api = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS)
+    started_ms = boottime_ms()
     answer = ctx.unless_done(lambda: api.call(PromoteNode(force=force, dry_run=dry_run)))
     if answer is None:
         this_node = api.call(GetNode())
@@ -371,7 +377,8 @@ def step_down(ctx: CLIContext, *, successor: str, wait: Duration) -> int:
     """Hand over the primary role to a standby. Fails if no standby is ready."""
     target = successor or "the first ready standby"
     ctx.confirm(f"Hand over the primary role to {target}?")
-    api, started_ms = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS), boottime_ms()
+    api = ctx.create_api_client(ROLE_CHANGE_TIMEOUT_MS)
+    started_ms = boottime_ms()
     try:
         answer = api.call(StepDown(successor=successor))
     except NotPrimaryError as error:

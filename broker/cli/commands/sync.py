@@ -61,7 +61,8 @@ def sync(ctx: CLIContext, *, every: Duration | None) -> int:
             else timer.read_sync_timer_interval_s(paths) or timer.DEFAULT_INTERVAL_S
         )
         timer.record_timer_run_and_interval(paths, every_s)
-        before, started_at = _read_live_certificates_and_crl(paths), wall_clock_s()
+        before = _read_live_certificates_and_crl(paths)
+        started_at = wall_clock_s()
         with timer.run_cycle(paths, SyncParameters(every_s, timeout_ms)) as result:
             after = _read_live_certificates_and_crl(paths)
     leaf = _read_own_certificate(ctx)

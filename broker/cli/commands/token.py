@@ -54,10 +54,8 @@ def create(
     If an active token with this name and these scopes exists, the command succeeds without printing
     a token.
     """
-    params, api = (
-        CreateAPITokenBody(name=name, scopes=scopes, ttl_s=ttl.s if ttl else 0, person=owner),
-        ctx.create_api_client(),
-    )
+    params = CreateAPITokenBody(name=name, scopes=scopes, ttl_s=ttl.s if ttl else 0, person=owner)
+    api = ctx.create_api_client()
     created = ctx.unless_done(lambda: api.post("/v1/tokens", TokenCreated, params))
     if created is None:
         _print_existing_token(ctx, api, name, params.ttl_s)

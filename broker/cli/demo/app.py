@@ -72,7 +72,10 @@ def load_server_context(live: Path) -> tuple[ssl.SSLContext, str]:
 
 def main(argv: list[str]) -> int:
     """Serve until SIGTERM."""
-    live, address, port, pid_file = Path(argv[0]), argv[1], int(argv[2]), Path(argv[3])
+    live = Path(argv[0])
+    address = argv[1]
+    port = int(argv[2])
+    pid_file = Path(argv[3])
     listener_context, _ = load_server_context(live)
     served = [listener_context]
 

@@ -50,7 +50,8 @@ def poll_until(
             result = probe()
             last_error = ""
         except StepError as error:
-            result, last_error = None, f" ({error.reason})"
+            result = None
+            last_error = f" ({error.reason})"
         if result is not None and result is not False:
             return result
         if boottime_ms() >= deadline_ms:

@@ -34,7 +34,8 @@ class CAStatus(msgspec.Struct, frozen=True):
 
 def check_ca_expiry_and_lock_state(node: DoctorContext) -> Iterator[Finding]:
     """Check the CA certificates, read from the CA directory or else this host's chain."""
-    ca_dir, live = node.paths.authority, node.live_certificate_dir
+    ca_dir = node.paths.authority
+    live = node.live_certificate_dir
     is_holder = (ca_dir / "issuing.pem").exists()
     files = [ca_dir / "issuing.pem", ca_dir / "root.pem"] if is_holder else []
     if not is_holder and live is not None:

@@ -23,7 +23,8 @@ def check_outage_tolerance(node: DoctorContext) -> Iterator[Finding]:
     if node.status is not None and node.status.node.put_out:
         yield Finding(NAME, "skip", "requires a host that the mesh accepts")
         return
-    live, crl_file = node.live_certificate_dir, node.paths.trust / "crl.pem"
+    live = node.live_certificate_dir
+    crl_file = node.paths.trust / "crl.pem"
     if live is None or not (live / "cert.pem").exists():
         yield Finding(NAME, "skip", "there is no certificate yet")
         return

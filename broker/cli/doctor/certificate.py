@@ -44,7 +44,8 @@ class LiveCertificateStatus(msgspec.Struct, frozen=True):
 
 def check_live_cert_key_chain_and_expiry(node: DoctorContext) -> Iterator[Finding]:
     """Read and check the live certificate files."""
-    membership, live = node.membership, node.live_certificate_dir
+    membership = node.membership
+    live = node.live_certificate_dir
     if membership is None or live is None:
         is_corrupt = node.paths.membership.exists()
         detail = (

@@ -43,7 +43,8 @@ def check_clock_skew(node: DoctorContext) -> Iterator[Finding]:
     """Compare this host's clock with another node's."""
     host, ahead_s = _measure_peer_offset(node)
     settings = node.settings
-    warn_s, refuse_s = settings.heartbeat.skew_warn.s, settings.failover.skew_refuse.s
+    warn_s = settings.heartbeat.skew_warn.s
+    refuse_s = settings.failover.skew_refuse.s
     yield build_clock_skew_finding(ClockStatus(host, ahead_s, _is_synchronized(), warn_s, refuse_s))
 
 

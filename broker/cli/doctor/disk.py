@@ -31,7 +31,8 @@ class FileSystemUsage(msgspec.Struct, frozen=True):
 
 def check_disk_space(node: DoctorContext) -> Iterator[Finding]:
     """Check every file system that the node writes to."""
-    paths, backup = node.paths, node.settings.backup.directory
+    paths = node.paths
+    backup = node.settings.backup.directory
     directories = (paths.data, paths.log, paths.run, *((Path(backup),) if backup else ()))
     yield from evaluate_disk_space(_measure_file_systems(directories))
     yield from backup_directory.check(node)
@@ -66,7 +67,8 @@ def _measure_file_systems(directories: Iterable[Path]) -> tuple[FileSystemUsage,
     for directory in directories:
         if not directory.is_dir():
             continue
-        device, stats = directory.stat().st_dev, os.statvfs(directory)
+        device = directory.stat().st_dev
+        stats = os.statvfs(directory)
         known = by_device[device].directories if device in by_device else ()
         by_device[device] = FileSystemUsage(
             directories=(*known, directory),

@@ -17,7 +17,9 @@ from broker.wire.failover_probes import ListPeers, PeersView
 from broker.wire.node import NodeEndpoint, StatusView
 from broker.wire.problems import ProblemCode
 
-MESH, STANDBY, DISCOVERY = "mesh", "standby", "discovery"
+MESH = "mesh"
+STANDBY = "standby"
+DISCOVERY = "discovery"
 NEEDS_MEMBERSHIP = "requires a host that the mesh accepts"
 
 

@@ -55,10 +55,8 @@ def check_file_permissions(node: DoctorContext) -> Iterator[finding.Finding]:
     owner = locked_out.pw_uid if locked_out else paths.home.stat().st_uid
     missing = [directory for directory in (paths.run, paths.log) if not directory.is_dir()]
     has_separate_users = node.settings.users.uses_separate_accounts
-    files, fix_command = (
-        list(_scan_node_files(paths, node.settings)),
-        node.format_command("doctor --fix"),
-    )
+    files = list(_scan_node_files(paths, node.settings))
+    fix_command = node.format_command("doctor --fix")
     yield from evaluate_file_permissions(
         files, missing, None if has_separate_users else owner, fix_command
     )
@@ -165,7 +163,8 @@ def _scan_directory(top: Path, paths: Paths, skip: set[Path]) -> Iterator[FileOw
     # The operator may have moved the directory to another disk and left a symlink.
     target = top.resolve() if top.is_symlink() else top
     yield _read_file_owner_and_mode(target, paths, is_secret=top in (paths.data, paths.run))
-    remaining, skip = FILES_MAX, {*skip, top / "lost+found"}
+    remaining = FILES_MAX
+    skip = {*skip, top / "lost+found"}
     for parent, directories, files in os.walk(top):
         directories[:] = [name for name in directories if Path(parent, name) not in skip]
         for name in (*directories, *files)[:remaining]:

@@ -52,7 +52,8 @@ def list_faulty_sites(node: DoctorContext) -> set[str]:
 
 def to_finding(name: str, problem: HealthProblem) -> Finding:
     state: State = "fail" if problem.severity == "error" else "warn"
-    detail, hint = health.explain(problem), health.format_remedy(problem) or problem.remedy
+    detail = health.explain(problem)
+    hint = health.format_remedy(problem) or problem.remedy
     action = problem.action or Action(problem.remedy)
     if action == Action("certmesh doctor"):  # the reader was sent here to learn the cause
         return Finding(name, state, detail)

@@ -40,7 +40,9 @@ def check_hooks(node: DoctorContext) -> Iterator[Finding]:
 
 def _find_problems(node: DoctorContext) -> Iterator[tuple[str, HookProblem]]:
     """Yield the name of each hook that will fail at its next run, and why."""
-    ctx, settings, is_timer = node.cli, node.settings, node.paths.timer.exists()
+    ctx = node.cli
+    settings = node.settings
+    is_timer = node.paths.timer.exists()
     unit = find_installed_systemd_unit(ctx.home)
     for hook in settings.hook:
         if problem := (

@@ -17,7 +17,8 @@ def check_age(node: DoctorContext) -> Iterator[Finding]:
     """Warn of an OpenSSL without support. Age alone must not fail a health check."""
     if (package := bundle.read()) is None:
         return
-    today, version = datetime.fromtimestamp(node.now, UTC).date(), ssl.OPENSSL_VERSION.split()[1]
+    today = datetime.fromtimestamp(node.now, UTC).date()
+    version = ssl.OPENSSL_VERSION.split()[1]
     series = openssl_support.find(version)
     if series is not None and today >= series.ends_on:
         detail = f"the bundled OpenSSL {version} has had no security updates since {series.ends_on}"

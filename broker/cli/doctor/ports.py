@@ -73,7 +73,8 @@ def conflicts_with_proc_net_address(address: str, hex_address: str) -> bool:
     if sys.byteorder == "little":
         words = [word[::-1] for word in words]
     try:
-        theirs, ours = ip_address(b"".join(words)), ip_address(address)
+        theirs = ip_address(b"".join(words))
+        ours = ip_address(address)
     except ValueError:
         return True  # a host name could resolve to that address
     both = [getattr(ip, "ipv4_mapped", None) or ip for ip in (ours, theirs)]
@@ -96,7 +97,8 @@ def _read_fd_link(entry: Path) -> str:
         return ""
 
 
-NAME, ADDRESSES = "ports", "addresses"
+NAME = "ports"
+ADDRESSES = "addresses"
 CONNECT_TIMEOUT_S = 2.0
 
 

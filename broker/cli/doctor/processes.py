@@ -64,7 +64,9 @@ def evaluate_processes(
     facts: NodeProcessStatus, format_command: Callable[[str], str]
 ) -> Iterator[Finding]:
     """Yield findings for the broker, the workers and any outdated settings."""
-    up, ps, view = format_command("up"), format_command("ps"), facts.view
+    up = format_command("up")
+    ps = format_command("ps")
+    view = facts.view
     if facts.is_stopped:
         yield Finding(NAME, "fail", "supervisord was suspended by a signal", up)
         return

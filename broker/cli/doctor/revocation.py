@@ -82,7 +82,8 @@ def check_services_use_current_crl(node: DoctorContext) -> Iterator[Finding]:
     if mesh is None or mesh.primary is None:
         yield Finding(NAME, "skip", "requires a running node that knows the primary")
         return
-    primary_json, settings = msgspec.json.encode(mesh.primary), str(node.paths.settings)
+    primary_json = msgspec.json.encode(mesh.primary)
+    settings = str(node.paths.settings)
     args = (settings, "--test-lists")
     result = run_python_module_in_subprocess(
         PROGRAM, node.paths, *args, stdin=primary_json, progress_text="probing services"
@@ -161,12 +162,15 @@ def evaluate_crl_probes(
     for site in report.sites:
         state, message, hint = SITE_FINDINGS[site.has]
         if is_inconclusive and site.has == "old":
-            state, message, hint = "skip", INCONCLUSIVE, ""
+            state = "skip"
+            message = INCONCLUSIVE
+            hint = ""
         if site.has == "shut" and (firewall := check_firewall.format_advice(check_address)):
             hint = f"{hint}; also, {firewall}"
         name = site.target.removeprefix("tcp://")
         if name in disputed:
-            state, (message, hint) = "warn", DISPUTED
+            state = "warn"
+            (message, hint) = DISPUTED
         yield Finding(NAME, state, f"{name} {message}", hint.format(site=name))
 
 

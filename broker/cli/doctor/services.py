@@ -45,7 +45,8 @@ class ServedSerialProbeResult(msgspec.Struct, frozen=True):
 
 def check_served_certificates(node: DoctorContext) -> Iterator[Finding]:
     """Probe every port in `[renewal] probe`."""
-    targets, live = node.settings.renewal.probe, node.live_certificate_dir
+    targets = node.settings.renewal.probe
+    live = node.live_certificate_dir
     if not targets:
         yield Finding(NAME, "skip", "no ports are listed in [renewal] probe")
         return
@@ -178,7 +179,8 @@ def _check_container_signals(node: DoctorContext) -> Iterator[Finding]:
 def _check_docker_group(node: DoctorContext) -> Iterator[Finding]:
     """Warn if the service account can use Docker. A process keeps a group that its user left."""
     try:
-        docker, owner = grp.getgrnam("docker"), node.paths.data.owner()
+        docker = grp.getgrnam("docker")
+        owner = node.paths.data.owner()
     except (KeyError, OSError):
         return
     if owner != ACCOUNT:

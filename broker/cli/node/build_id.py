@@ -17,7 +17,8 @@ def compute_build_id() -> str:
 
     The hash covers contents, not timestamps, so reinstalling the same code does not restart a node.
     """
-    root, digest = Path(__file__).parents[3], hashlib.sha256()
+    root = Path(__file__).parents[3]
+    digest = hashlib.sha256()
     for package in PACKAGES:
         for source in sorted((root / package).rglob("[a-z_]*.py"), key=str):
             digest.update(source.read_bytes())

@@ -119,7 +119,8 @@ def require_existing_ca_matches(directory: Path, options: CAOptions) -> None:
 
 def _is_within(value: str, subtree: str) -> bool:
     try:
-        inner, outer = ipaddress.ip_network(value), ipaddress.ip_network(subtree)
+        inner = ipaddress.ip_network(value)
+        outer = ipaddress.ip_network(subtree)
     except ValueError:
         return f".{normalize_dns_name(value)}".endswith(f".{subtree}")
     return inner.network_address in outer and inner.broadcast_address in outer

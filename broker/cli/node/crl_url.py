@@ -54,7 +54,8 @@ def find_crl_download_problem(crl_url: str, issuing: bytes, address: str = "") -
     try:
         connection.request("GET", url.path, headers={"Host": url.netloc})
         response = connection.getresponse()
-        status, body = response.status, response.read(CRLS_BYTES_MAX)
+        status = response.status
+        body = response.read(CRLS_BYTES_MAX)
     except (OSError, http.client.HTTPException) as error:
         return f"cannot download {location}: {getattr(error, 'strerror', None) or error}"
     finally:

@@ -96,10 +96,8 @@ def apply_file_ownership(paths: Paths, settings: Settings) -> None:
 
 
 def _chown_node_files(paths: Paths, settings: Settings, group: int) -> None:
-    broker, console = (
-        users.get_account_for_program(settings.users, users.BROKER),
-        users.get_account_for_program(settings.users, Service.CONSOLE),
-    )
+    broker = users.get_account_for_program(settings.users, users.BROKER)
+    console = users.get_account_for_program(settings.users, Service.CONSOLE)
     for directory, uid, mode in (
         (paths.home, 0, 0o2750),
         (paths.log, 0, 0o2750),
@@ -119,10 +117,8 @@ def _chown_node_files(paths: Paths, settings: Settings, group: int) -> None:
 
 
 def _chown_data_directories(paths: Paths, settings: Settings, group: int) -> None:
-    broker, renewal = (
-        users.get_account_for_program(settings.users, users.BROKER),
-        users.get_account_for_program(settings.users, Service.RENEWAL),
-    )
+    broker = users.get_account_for_program(settings.users, users.BROKER)
+    renewal = users.get_account_for_program(settings.users, Service.RENEWAL)
     roster_sync = users.get_account_for_program(settings.users, Service.ROSTER_SYNC)
     old_hook_runs = paths.data / paths.hook_log_file.name
     shared = {
@@ -261,12 +257,11 @@ def _check_user_can_run_certmesh(user: users.UnixAccount, paths: Paths) -> None:
             group=user.gid,
             extra_groups=[user.gid],
         )
-        status, stderr_lines = (
-            process.returncode,
-            process.stderr.decode(errors="replace").strip().splitlines(),
-        )
+        status = process.returncode
+        stderr_lines = process.stderr.decode(errors="replace").strip().splitlines()
     except (OSError, subprocess.TimeoutExpired) as error:
-        status, stderr_lines = -1, [str(error)]
+        status = -1
+        stderr_lines = [str(error)]
     if status != 0:
         raise SettingsError(
             f"[users]: {user.name or user.uid} cannot run certmesh: {(stderr_lines or ['?'])[-1]}",

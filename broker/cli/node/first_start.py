@@ -37,7 +37,8 @@ def wait_until_node_belongs_to_mesh(ctx: CLIContext) -> bool:
     """Wait until `init`, `join` or a restore has completed. Return False if asked to stop."""
     if _is_mesh_membership_complete(ctx):
         return True
-    invite_file, join_due_ms = os.environ.get(INVITE_FILE_VARIABLE, ""), 0
+    invite_file = os.environ.get(INVITE_FILE_VARIABLE, "")
+    join_due_ms = 0
     refused: Attempt | None = None
     with StopSignal() as stop:  # PID 1 ignores every signal that it has no handler for
         ctx.screen.print_note(

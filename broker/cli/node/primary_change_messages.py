@@ -18,7 +18,8 @@ def find_ready_standby(api: APIClient) -> str:
     A standby that has just stopped counts as ready for a grace period, so its port is checked too.
     """
     try:
-        view, node = api.call(ListStandbys()), api.call(GetNode())
+        view = api.call(ListStandbys())
+        node = api.call(GetNode())
     except MeshError:
         return ""
     if view.primary != view.host:

@@ -64,7 +64,8 @@ def switch_to_home_owner_temporarily(home: Path) -> Iterator[None]:
     if owner is None or owner.uid == ROOT:
         yield
         return
-    groups, saved_environ = os.getgroups(), {name: os.environ.get(name) for name in _USER_VARIABLES}
+    groups = os.getgroups()
+    saved_environ = {name: os.environ.get(name) for name in _USER_VARIABLES}
     _switch_user(owner, home)
     try:
         _check_installation_readable(owner, home)

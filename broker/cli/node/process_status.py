@@ -26,7 +26,8 @@ CRASH_LOOP_EXITS = 3
 
 def fetch_from_supervisord(supervisor: Supervisor, paths: Paths) -> WorkersView | None:
     """Build the process status without the broker. Return None if supervisord does not respond."""
-    programs, pid = supervisor.list_programs(), supervisor.pid()
+    programs = supervisor.list_programs()
+    pid = supervisor.pid()
     if programs is None or pid is None:
         return None
     restart_counts = read_restart_counts(paths.run, pid)

@@ -63,7 +63,8 @@ def check_reload_is_possible(ctx: CLIContext, supervisor: Supervisor) -> None:
 
 def has_share_memory_changed(ctx: CLIContext, supervisor: Supervisor) -> bool:
     """Return whether supervisord itself must restart to apply `pool.share_memory`."""
-    sharing, setting = supervisor.fetch_heap_sharing(), ctx.settings.pool.share_memory
+    sharing = supervisor.fetch_heap_sharing()
+    setting = ctx.settings.pool.share_memory
     return sharing is not None and sharing.differs_from_setting(share_memory=setting)
 
 

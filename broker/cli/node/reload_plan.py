@@ -78,7 +78,8 @@ def find_programs_with_stale_settings(
     A program that has not recorded its settings counts as stale. A stopped program is skipped,
     because it reads the current settings when it starts.
     """
-    current, starts = compute_settings_section_checksums(settings), ProcessStartHistory(paths.home)
+    current = compute_settings_section_checksums(settings)
+    starts = ProcessStartHistory(paths.home)
     stale = []
     for program in supervisor.list_programs() or ():
         start = starts.load(program.name)

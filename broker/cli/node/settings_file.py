@@ -163,7 +163,8 @@ def replace_hook_table_in_toml(text: str, hook: Mapping[str, object]) -> str:
     Raises:
         SettingsError: No valid edit was found.
     """
-    expected, name = parse_toml(text, "settings"), str(hook["name"])
+    expected = parse_toml(text, "settings")
+    name = str(hook["name"])
     index = [table.get("name") for table in expected["hook"]].index(name)
     expected["hook"][index] = dict(hook)
     entries = [f"{key} = {format_toml_value(value)}" for key, value in hook.items()]
@@ -264,7 +265,8 @@ def _iter_span_prefixes_and_suffixes(
     starts = [index for index, edge in enumerate(edges) if start_pattern.match(text, edge)]
     for length in range(1, len(edges)):
         for start in starts:
-            begin, end = edges[start], edges[min(start + length, len(edges) - 1)]
+            begin = edges[start]
+            end = edges[min(start + length, len(edges) - 1)]
             if text.find(keyword, begin, end) >= 0:
                 yield text[:begin], text[end:]
 

@@ -18,7 +18,8 @@ def build_change(
 
     An empty value is removed, and a file that is already shared is kept.
     """
-    patch, files = {}, {}
+    patch = {}
+    files = {}
     for key, value in values.items():
         if not value or not shared.names_file(key):
             patch[key] = None if value == "" else value

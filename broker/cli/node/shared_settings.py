@@ -73,7 +73,8 @@ def change(
     Raises:
         MeshError: The values are invalid, or the mesh cannot be changed now.
     """
-    feature, view = shared.FEATURES[name], fetch_view(ctx, local=local)
+    feature = shared.FEATURES[name]
+    view = fetch_view(ctx, local=local)
     if view is None:
         return change_locally(ctx, feature, values)
     to_share = dict(values)
@@ -130,7 +131,8 @@ def change_locally(
     ctx: CLIContext, feature: shared.SharedFeature, values: Mapping[str, object]
 ) -> SharedSettingsChange:
     """Edit certmesh.toml. Turning off a shared feature needs an explicit empty value there."""
-    switch, is_shared = feature.keys[0], shared.read_file(ctx.paths.data).get(feature.name, {})
+    switch = feature.keys[0]
+    is_shared = shared.read_file(ctx.paths.data).get(feature.name, {})
     if switch in is_shared and switch in values and values[switch] is None:
         values = {**values, switch: ""}
     result = settings_change.change_settings(ctx, values)
@@ -149,8 +151,10 @@ def choose_listen_address(
 
     For a change of the mesh, that is the shared port, even if this node has overridden it.
     """
-    key, listen = shared.FEATURES[name].listener, ctx.settings.listen
-    current, shared_values = shared.get_value(ctx.settings, key), shared.read_file(ctx.paths.data)
+    key = shared.FEATURES[name].listener
+    listen = ctx.settings.listen
+    current = shared.get_value(ctx.settings, key)
+    shared_values = shared.read_file(ctx.paths.data)
     own_port = split_host_and_port(current)[1]
     shared_port = split_host_and_port(shared_values.get(name, {}).get(key, ""))[1]
     if not port and shared_port not in {0, own_port} and fetch_view(ctx, local=local):
@@ -186,7 +190,8 @@ def share(
 
     `own` is as for `change_settings`. `hint` is added to the hint of a refusal.
     """
-    api, timeout_ms = ctx.create_api_client(), ctx.get_timeout_ms_or_default(APPLY_TIMEOUT_MS)
+    api = ctx.create_api_client()
+    timeout_ms = ctx.get_timeout_ms_or_default(APPLY_TIMEOUT_MS)
     try:
         stored = api.call(ShareSettings(tuple(changes)))
     except CANNOT_SHARE_NOW as error:

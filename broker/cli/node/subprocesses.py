@@ -91,7 +91,8 @@ def run_broker_subcommand(
     progress_text: str = "signing",
 ) -> T:
     """Run `python -m broker SUBCOMMAND` and return its result, or raise the error it reports."""
-    stdin, settings = msgspec.json.encode(params), str(paths.settings)
+    stdin = msgspec.json.encode(params)
+    settings = str(paths.settings)
     process = run_python_module_in_subprocess(
         "broker", paths, subcommand, settings, stdin=stdin, progress_text=progress_text
     )

@@ -139,7 +139,8 @@ class Supervisor:
                 continue
             ProcessStartHistory(self._paths.home).reset_backoff(program.name)
             if program.state in NOT_RUNNING_STATES:
-                name, wait = program.qualified_name, False
+                name = program.qualified_name
+                wait = False
                 self._call_xmlrpc("supervisor.startProcess", name, wait)
 
     def restart_program(self, program: SupervisedProgram) -> None:

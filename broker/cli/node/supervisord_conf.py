@@ -25,7 +25,8 @@ from broker.wire.watchdog import (
     get_service_name_for_process_group,
 )
 
-SUPERVISORD_CONF, SETTINGS_FILE = "supervisord.conf", "certmesh.toml"
+SUPERVISORD_CONF = "supervisord.conf"
+SETTINGS_FILE = "certmesh.toml"
 GENERATED_MARKER = "; certmesh writes this file at every `certmesh up`, from certmesh.toml."
 GENERATED_HEADER = f"""{GENERATED_MARKER}
 ; Its [pool], [notify] and [listen] sections decide what runs. To keep your edits, delete line 1.
@@ -93,7 +94,8 @@ def _expand_here_placeholder_to_home(config: str, home: Path) -> str:
             f"the path {path!r} cannot be used in {SUPERVISORD_CONF}",
             hint="choose a directory whose path has no ;, # or line breaks",
         )
-    once, twice = path.replace("%", "%%"), path.replace("%", "%%%%")
+    once = path.replace("%", "%%")
+    twice = path.replace("%", "%%%%")
     quoted = shlex.quote(f"{path}/{SETTINGS_FILE}").replace("%", "%%")
     config = config.replace(f"%(here)s/{SETTINGS_FILE}", quoted)
     config = config.replace("stdout_logfile=%(here)s", f"stdout_logfile={twice}")
@@ -191,10 +193,8 @@ def _set_program_user(section: str, settings: Settings) -> str:
     # supervisord switches the user but leaves HOME pointing to root's.
     environment_line = f'environment=HOME="/",USER="{name}",LOGNAME="{name}"'
     if "\nenvironment=" in section:  # supervisord uses only the last such line
-        section, environment_line = (
-            section.replace("\nenvironment=", f"\n{environment_line},", 1),
-            "",
-        )
+        section = section.replace("\nenvironment=", f"\n{environment_line},", 1)
+        environment_line = ""
     return section.replace(heading[0], f"{heading[0]}\nuser={name}\n{environment_line}".rstrip(), 1)
 
 

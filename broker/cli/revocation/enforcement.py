@@ -89,7 +89,8 @@ def _fetch(api: APIClient, name: str = "") -> wire.RevocationReport:
 
 def _poll(ctx: CLIContext, verifier: Verifier, wait_ms: int) -> wire.RevocationReport:
     """Wait until no online host lacks a change. Return the last report, or an empty one."""
-    api, report = ctx.create_api_client(), wire.RevocationReport(wire.EnforcementReport())
+    api = ctx.create_api_client()
+    report = wire.RevocationReport(wire.EnforcementReport())
 
     def poll() -> bool | None:
         nonlocal report
@@ -162,7 +163,9 @@ class Report:
         revoked_hosts: Container[str] = (),
         affected: Container[Verifier] | None = None,
     ) -> None:
-        self._ctx, self._wait_ms, self._has_match = ctx, wait_ms, has_match
+        self._ctx = ctx
+        self._wait_ms = wait_ms
+        self._has_match = has_match
         self._keep = keep
         self._revoked_hosts = revoked_hosts
         self._parts: dict[str, Any] = {}
@@ -274,7 +277,8 @@ class Report:
     def _add_proxies(
         self, reach: wire.Reach, checks: wire.CheckReach, unreported: tuple[str, ...]
     ) -> None:
-        ctx, has_check = self._ctx, checks != wire.CheckReach()
+        ctx = self._ctx
+        has_check = checks != wire.CheckReach()
         if not self._has_match:
             checks = replace(checks, enforcing=(), unverified=())
             reach = replace(reach, enforced_by=0, unverified=())

@@ -30,7 +30,8 @@ def find_if_locked_out(unit: SystemdUnit | None) -> pwd.struct_passwd | None:
 
 def advise_on_owner(unit: SystemdUnit) -> str:
     """Return the remedy if the unit cannot use the node's directory, or ""."""
-    account, owner = find_if_locked_out(unit), get_directory_owner(unit.home)
+    account = find_if_locked_out(unit)
+    owner = get_directory_owner(unit.home)
     if account is None or owner is None:
         return ""
     return (

@@ -95,7 +95,8 @@ def prepare(ctx: CLIContext, value: str, directory: Path) -> None:
 
 def _give_to_node(given: Path, directory: Path) -> None:
     """Create the directory for the node's user, or give it an empty one on another disk."""
-    uid, gid = os.geteuid(), os.getegid()
+    uid = os.geteuid()
+    gid = os.getegid()
     with run_as_root_if_started_as_root():
         route = {given, *given.parents, *directory.parents}
         if any(os.path.lexists(path) and path.lstat().st_uid == uid for path in route):
@@ -120,7 +121,8 @@ def is_on_disk_of(home: Path, directory: Path) -> bool:
 
 def update_drop_in(unit: SystemdUnit, directory: Path | None) -> None:
     """Open the sandbox for this directory at the unit's next start, and for no earlier one."""
-    file, text = unit.drop_in_dir / DROP_IN, ""
+    file = unit.drop_in_dir / DROP_IN
+    text = ""
     if directory is not None:
         point = mounts.find_mount_point(directory)
         writable = directory if unit.home.is_relative_to(point) else point

@@ -19,7 +19,8 @@ def get_file(node: SystemdUnit) -> Path:
 
 def update(node: SystemdUnit, address: str) -> None:
     """Hold `address` from the node's next start, or nothing if it is empty or unsuitable."""
-    file, text = get_file(node), _render(node, address)
+    file = get_file(node)
+    text = _render(node, address)
     if file.exists() and file.read_text(encoding="utf-8") != text:
         remove(node)
     if text:

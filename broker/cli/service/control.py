@@ -103,7 +103,8 @@ def raise_if_unit_failed(unit: SystemdUnit) -> None:
         return
     result = state.get("Result", "unknown")
     cause = f"exit status {state.get('ExecMainStatus')}" if result == "exit-code" else result
-    command, journal = _build_journalctl_command(unit), ""
+    command = _build_journalctl_command(unit)
+    journal = ""
     with suppress(MeshError), run_as_root_if_started_as_root():
         journal = run_system_command([*command, "-q", "-o", "cat", "-n", str(JOURNAL_LINES)])
     hint = advise_on_failed_start(unit) or " ".join(command)

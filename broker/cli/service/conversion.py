@@ -104,7 +104,8 @@ def convert_hooks(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
 def _convert_hook_without_grant(
     move: UnitConversion, hook: HookSettings
 ) -> Iterator[UndoableStep | Obstacle]:
-    ctx, item = move.ctx, f"hook {hook.name}"
+    ctx = move.ctx
+    item = f"hook {hook.name}"
     user = hook.user or ctx.settings.node.hook_user
     loses_user = move.from_root and user not in {"", "nobody", ACCOUNT}
     if loses_user and not move.unprivileged_hooks:
@@ -143,7 +144,8 @@ def find_program_problem(
     move: UnitConversion, hook: HookSettings
 ) -> hook_problems.HookProblem | None:
     """Return why the unit could not start a hook's program, or None."""
-    ctx, program = move.ctx, shutil.which(hook.command[0], path=TOOL_PATH)
+    ctx = move.ctx
+    program = shutil.which(hook.command[0], path=TOOL_PATH)
     problem = hook_problems.find_sandbox_problem(ctx, hook) or hook_problems.find_missing_program(
         ctx, hook, has_shell_path=False
     )

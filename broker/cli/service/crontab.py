@@ -7,7 +7,8 @@ from pathlib import Path
 
 import click
 
-MINUTES_PER_HOUR, HOURS_PER_DAY = 60, 24
+MINUTES_PER_HOUR = 60
+HOURS_PER_DAY = 24
 
 
 def format_crontab_line(home: Path, every_s: int) -> str:

@@ -87,7 +87,8 @@ def require_service_account() -> DirectoryOwner:
 def _build_user_steps(unit: SystemdUnit, conversions: Sequence[UndoableStep]) -> list[UndoableStep]:
     """Return the steps that create the service user, give it the home and link /etc/certmesh."""
     steps = []
-    user, home = lookup_unix_account(), relocate_path_under_root(unit.root, unit.home)
+    user = lookup_unix_account()
+    home = relocate_path_under_root(unit.root, unit.home)
     if user is None:
         sysusers_entry = f'u {ACCOUNT} - "certmesh node" {SYSTEM_HOME}'
         create_user = ["systemd-sysusers", "--inline", sysusers_entry]

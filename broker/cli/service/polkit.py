@@ -80,7 +80,8 @@ class PolkitGrant(msgspec.Struct, frozen=True):
     @property
     def rule(self) -> str:
         """The permission as a polkit(8) rule."""
-        verb, user = json.dumps(VERBS[self.verb]), json.dumps(self.user)
+        verb = json.dumps(VERBS[self.verb])
+        user = json.dumps(self.user)
         return RULE_TEMPLATE.format(verb=verb, units=json.dumps(self.units), user=user)
 
 

@@ -80,7 +80,8 @@ def main() -> None:
     NOTES.mkdir(mode=0o700, exist_ok=True)
     reinstall = describe_reinstall(openssh.load_ssh_setup(), has_timer=TIMER.exists())
     (NOTES / "reinstall").write_text(reinstall, encoding="utf-8")
-    file, keys = SYSTEM_HOME / "certmesh.toml", ""
+    file = SYSTEM_HOME / "certmesh.toml"
+    keys = ""
     with suppress(MeshError):  # there may be no node
         settings = load_valid_part_of_settings(file)
         paths = resolve_node_paths(file, settings)

@@ -25,7 +25,8 @@ from broker.common.deploy.messages import Destination
 from broker.common.errors import ConflictError, MalformedMessageError, MeshError, SettingsError
 from broker.common.runtime.files import write_atomic
 
-FILE_MODE, DIRECTORY_MODE = 0o644, 0o755
+FILE_MODE = 0o644
+DIRECTORY_MODE = 0o755
 DESCRIPTION_MODE = 0o600
 """A command may contain a password."""
 
@@ -129,7 +130,8 @@ class RootHelper(msgspec.Struct, frozen=True):
 
     def _restart_or_disable(self) -> None:
         """Make systemd follow the unit files, whether they were written or removed."""
-        unit, command = self._socket_unit, self.node.build_systemctl_command
+        unit = self._socket_unit
+        command = self.node.build_systemctl_command
         if unit.exists():
             _run(command("daemon-reload"))
             _run(command("enable", "--no-reload", unit.name))

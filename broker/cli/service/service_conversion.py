@@ -28,7 +28,8 @@ from broker.common.settings.sections import HookSettings
 
 def convert_services(move: UnitConversion) -> Iterator[UndoableStep | Obstacle]:
     """Hand the copies to the root helper, and treat each COMMAND like a hook."""
-    ctx, helper = move.ctx, RootHelper(move.unit)
+    ctx = move.ctx
+    helper = RootHelper(move.unit)
     if not ctx.paths.membership.exists():
         return
     directory = service_files.find_directory(ctx.paths, load_own_membership(ctx).host)
@@ -79,7 +80,8 @@ def _convert_command(
 
 
 def _find_command_obstacle(move: UnitConversion, config: ServiceDescription) -> Obstacle | None:
-    ctx, item = move.ctx, f"service {config.label}"
+    ctx = move.ctx
+    item = f"service {config.label}"
     user = config.run_as or ctx.settings.node.hook_user
     edit = ctx.format_command(f"cert edit {config.label}")
     reload = f"run sudo {edit} --unset command --reload UNIT"

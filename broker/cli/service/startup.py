@@ -29,8 +29,10 @@ def poll_until_ready(
         MeshError: The unit or a program has failed, or the time is up. The error has the cause.
     """
     deadline = boottime_ms() + ctx.get_timeout_ms_or_default(timeout_ms)
-    api, last_missing = ctx.create_api_client(), ""
-    sleeper, unit = select.poll(), control.find_installed_systemd_unit(ctx.home)
+    api = ctx.create_api_client()
+    last_missing = ""
+    sleeper = select.poll()
+    unit = control.find_installed_systemd_unit(ctx.home)
     while True:
         readiness = check_readiness(supervisor, api, ctx.settings)
         if not readiness.waiting_for:

@@ -80,7 +80,8 @@ def install(ctx: CLIContext, plan: SSHSetupPlan) -> SSHSetup:
 
     If a step fails, the previous configuration is restored.
     """
-    previous, was_enabled = openssh.load_ssh_setup(), ctx.settings.ssh.enabled
+    previous = openssh.load_ssh_setup()
+    was_enabled = ctx.settings.ssh.enabled
     _create_directories(ctx)
     _allow_unit_to_write_live_dir(ctx)
     try:
@@ -168,7 +169,8 @@ def _allow_unit_to_write_live_dir(ctx: CLIContext) -> None:
     """
     if (found := _get_systemd_unit_and_drop_in_path(ctx)) is None or found[1].exists():
         return
-    (unit, drop_in), api = found, ctx.create_api_client()
+    (unit, drop_in) = found
+    api = ctx.create_api_client()
     if ctx.is_interactive and restart_would_lock_ca(api) and not ask_yes_no(ctx, LOCK_CONFIRMATION):
         raise ConflictError("canceled; nothing was changed")
     was_primary = api.call(GetNode()).role == "primary"
@@ -231,13 +233,13 @@ def _write_configuration(ctx: CLIContext, plan: SSHSetupPlan, view: SSHTrustView
     Return the setup, with a record of the files that sshd has loaded.
     """
     openssh.write_krls(view.trust)  # sshd -t does not notice a missing or damaged one
-    setup, found, steps = plan.setup, plan.sshd, []
+    setup = plan.setup
+    found = plan.sshd
+    steps = []
     for path, text in config.render_ssh_config_files(setup, plan.known_hosts_files).items():
         before = path.read_text(errors="replace") if path.exists() else None
-        do, undo = (
-            partial(_write_or_delete_config_file, path, text),
-            partial(_write_or_delete_config_file, path, before),
-        )
+        do = partial(_write_or_delete_config_file, path, text)
+        undo = partial(_write_or_delete_config_file, path, before)
         steps.append(UndoableStep(f"write {path}", do, undo))
     steps.append(
         UndoableStep("check ssh", lambda: client.require_drop_in(config.read_client_options()))
@@ -247,7 +249,8 @@ def _write_configuration(ctx: CLIContext, plan: SSHSetupPlan, view: SSHTrustView
         return setup
     if plan.search_uid:
         entry = openssh.SERVER_DROP_IN.parent, plan.search_uid
-        do, undo = partial(search_acl.grant, *entry), partial(search_acl.withdraw, *entry)
+        do = partial(search_acl.grant, *entry)
+        undo = partial(search_acl.withdraw, *entry)
         steps.append(UndoableStep(f"set the ACL of {entry[0]}", do, undo))
     change_times_ns: dict[str, int] = {}
     certificate = openssh.read_file(openssh.HOST_CERTIFICATE) if setup.server.host_key else b""

@@ -17,7 +17,8 @@ from pathlib import Path
 from broker.common.host import openssh
 
 HOSTS_FILE = Path("/etc/hosts")
-NAMES_MAX, SHOWN_MAX = 500, 20
+NAMES_MAX = 500
+SHOWN_MAX = 20
 HASHED = "|1|"
 _ENTRY = re.compile(r"^[ \t]*(?![#@])([!-~]+)[ \t]+((?:ssh|ecdsa)-\S+)[ \t]+AAAA", re.MULTILINE)
 

@@ -69,14 +69,16 @@ def make(request: SSHSetupRequest, previous: SSHSetup | None, view: SSHTrustView
         host_key = server.choose_host_key(found, request.host_key)
         proofs = server.sign_proofs(found, view.proof_subject)
         described = msgspec.structs.replace(found.describe(host_key), proofs=proofs)
-    home, anchors = os.path.realpath(request.home), view.trust.anchors
+    home = os.path.realpath(request.home)
+    anchors = view.trust.anchors
     setup = SSHSetup(home, "", described, request.allow, anchors, request.mesh_id)
     known_hosts_files = client.list_known_hosts_files(config.read_client_options())
     files = config.render_ssh_config_files(setup, known_hosts_files)
     client_drop_in = files[openssh.CLIENT_DROP_IN] or ""
     client_options = config.predict_client_options(client_drop_in)
     client.require_drop_in(client_options)
-    unloaded, warnings = list[Path](), list[Problem]()
+    unloaded = list[Path]()
+    warnings = list[Problem]()
     if found is not None:
         _check_server(found, setup, view)
         server.require_drop_in(found.daemon, setup, files[openssh.SERVER_DROP_IN] or "")
@@ -97,7 +99,8 @@ def make(request: SSHSetupRequest, previous: SSHSetup | None, view: SSHTrustView
     consequences += _iter_client_consequences(setup, client_drop_in)
     consequences += _iter_user_consequences(setup, previous, view)
     consequences += _iter_ca_changes(setup, previous)
-    directory, search_uid = openssh.SERVER_DROP_IN.parent, 0
+    directory = openssh.SERVER_DROP_IN.parent
+    search_uid = 0
     if found is not None and search_acl.is_needed(directory, request.node_uid):
         search_uid = request.node_uid
         consequences.append(
@@ -218,7 +221,8 @@ def _iter_ca_changes(setup: SSHSetup, previous: SSHSetup | None) -> Iterator[str
     """Yield the changes of CA keys. The node supplies them, and its user is not root."""
     if previous is None or not previous.anchors.authorities:
         return
-    before, after = set(previous.anchors.authorities), set(setup.anchors.authorities)
+    before = set(previous.anchors.authorities)
+    after = set(setup.anchors.authorities)
     for added in after - before:
         yield f"this host will trust a new CA ({_format_keys(added)}); check it on the primary"
     for removed in before - after:

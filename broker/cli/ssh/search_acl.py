@@ -11,9 +11,16 @@ import stat
 import struct
 from pathlib import Path
 
-_ATTRIBUTE, _VERSION, _NO_ID = "system.posix_acl_access", 2, 0xFFFFFFFF
-_USER_OBJ, _USER, _GROUP_OBJ, _MASK, _OTHER = 0x01, 0x02, 0x04, 0x10, 0x20
-_SEARCH, _ALL = 1, 7
+_ATTRIBUTE = "system.posix_acl_access"
+_VERSION = 2
+_NO_ID = 0xFFFFFFFF
+_USER_OBJ = 0x01
+_USER = 0x02
+_GROUP_OBJ = 0x04
+_MASK = 0x10
+_OTHER = 0x20
+_SEARCH = 1
+_ALL = 7
 _PRIVATE_MODE = 0o700
 
 

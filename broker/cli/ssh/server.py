@@ -78,12 +78,14 @@ def inspect(daemon: sshd.Daemon) -> RunningSSHServer:
             "change could not be verified",
             hint="restart sshd, and allow connections from this host to itself",
         )
-    options, files = config.read_server_options(daemon), sshd_usage.read_config(daemon)
+    options = config.read_server_options(daemon)
+    files = sshd_usage.read_config(daemon)
     return RunningSSHServer(daemon, options, files, listeners, tuple(endpoints))
 
 
 def _iter_listening_sockets(pid: int) -> Iterator[sshd.Endpoint]:
-    process, descriptors = sshd.PROC / str(pid), set[str]()
+    process = sshd.PROC / str(pid)
+    descriptors = set[str]()
     for descriptor in process.glob("fd/*"):
         with contextlib.suppress(OSError):
             descriptors.add(str(descriptor.readlink()))

@@ -30,7 +30,8 @@ def to_user_error(error: OSError) -> StorageError | None:
 def _explain_permission_error(path: Path) -> StorageError | None:
     # os.path.exists, unlike Path.exists, returns False for a path that cannot be examined.
     existing = next(part for part in (path, *path.parents) if os.path.exists(part))  # noqa: PTH110
-    owner, uid = existing.stat().st_uid, os.geteuid()
+    owner = existing.stat().st_uid
+    uid = os.geteuid()
     if uid == 0:
         return None
     if owner == uid:

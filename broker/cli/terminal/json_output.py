@@ -21,7 +21,8 @@ def to_json_value(value: msgspec.Struct) -> dict[str, Any]:
     times = _find_timestamp_fields(type(value))
     result: dict[str, Any] = {}
     for field in msgspec.structs.fields(value):
-        name, content = field.encode_name, getattr(value, field.name)
+        name = field.encode_name
+        content = getattr(value, field.name)
         if field.name in times and content is not None:
             result[name] = format_rfc3339(content)
         elif name.endswith("_ms"):

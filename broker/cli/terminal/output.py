@@ -177,7 +177,8 @@ class Screen:
         self, headings: Sequence[str], rows: Sequence[Sequence[str]]
     ) -> list[str] | None:
         """Return the lines, or None if cells must be folded or may have wide characters."""
-        has_color, on_terminal = self._should_use_color(sys.stdout), sys.stdout.isatty()
+        has_color = self._should_use_color(sys.stdout)
+        on_terminal = sys.stdout.isatty()
         if (on_terminal and not has_color) or _RICH_VARIABLES & os.environ.keys():
             return None  # without color, rich still uses bold and dim
         cells = [list(headings), *([escape_for_terminal(text) for text in row] for row in rows)]

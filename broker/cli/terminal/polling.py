@@ -11,7 +11,8 @@ from broker.common.clock import boottime_ms
 from broker.common.errors import MeshError
 
 REDRAW_INTERVAL_MS = 2000
-BEGIN_FRAME, END_FRAME = "\x1b[?2026h\x1b[H\x1b[2J", "\x1b[?2026l"
+BEGIN_FRAME = "\x1b[?2026h\x1b[H\x1b[2J"
+END_FRAME = "\x1b[?2026l"
 """Clear the screen inside a synchronized update (contour-terminal, Synchronized Output).
 
 Terminals that do not support the update sequences ignore them.
@@ -27,7 +28,8 @@ def redraw_forever(screen: Screen, draw: Callable[[], object]) -> NoReturn:
     Errors are displayed instead of raised, since an unresponsive node may be what the user is
     watching.
     """
-    sleeper, on_terminal = select.poll(), sys.stdout.isatty() and not screen.json
+    sleeper = select.poll()
+    on_terminal = sys.stdout.isatty() and not screen.json
     while True:
         if on_terminal:
             sys.stdout.write(BEGIN_FRAME)
@@ -52,7 +54,8 @@ def poll_until_result_or_timeout(probe: Callable[[], T | None], timeout_ms: int)
     Raises:
         MeshError: The error is not retryable, or persisted until the timeout.
     """
-    deadline_ms, sleeper = boottime_ms() + timeout_ms, select.poll()
+    deadline_ms = boottime_ms() + timeout_ms
+    sleeper = select.poll()
     with show_progress("waiting"):
         while True:
             try:

@@ -69,7 +69,8 @@ def get_trust_anchors(membership: Membership) -> tuple[TrustAnchor, ...]:
 
 def parse_installed_anchor(name: str, text: str) -> tuple[TrustAnchor, ...]:
     """Return the root in a store's entry, or nothing unless it has the name that we give it."""
-    pins, blocks = compute_pem_fingerprints(text), _PEM.findall(text)
+    pins = compute_pem_fingerprints(text)
+    blocks = _PEM.findall(text)
     if len(blocks) != 1 or not pins:
         return ()
     mesh = name.removeprefix(NAME_PREFIX).rpartition("-")[0]

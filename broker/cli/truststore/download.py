@@ -37,8 +37,10 @@ def download_trust_anchor(url: str, pin: str, timeout_ms: int) -> TrustAnchor:
         UnavailableError: The server is unreachable or has no certificate.
         PinMismatchError: It has only other certificates.
     """
-    pin, address = parse_pin(pin), _parse_url(url)
-    deadline_ms, is_mismatch = boottime_ms() + timeout_ms, False
+    pin = parse_pin(pin)
+    address = _parse_url(url)
+    deadline_ms = boottime_ms() + timeout_ms
+    is_mismatch = False
     for path in _PATHS[address.scheme] if address.path in ("", "/") else (address.path,):
         for der in _download_certificates(address, path, deadline_ms):
             if hashlib.sha256(der).hexdigest() == pin:
@@ -95,10 +97,12 @@ def _download_certificates(address: SplitResult, path: str, deadline_ms: int) ->
 
 def _get(address: SplitResult, path: str, deadline_ms: int) -> bytes:
     """Return the start of the body, or nothing unless the status is 200. Uses no proxy."""
-    host, timeout_s = str(address.hostname), max(deadline_ms - boottime_ms(), 1) / 1000
+    host = str(address.hostname)
+    timeout_s = max(deadline_ms - boottime_ms(), 1) / 1000
     if address.scheme == "https":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         connection: http.client.HTTPConnection = http.client.HTTPSConnection(
             host, address.port or http.client.HTTPS_PORT, timeout=timeout_s, context=context
         )

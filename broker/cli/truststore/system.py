@@ -133,7 +133,8 @@ class SystemStore(msgspec.Struct, frozen=True):
 
     def get_anchor_install_status(self, anchor: TrustAnchor) -> RootTrustState:
         """Return the root's state in this store."""
-        state, path = self._get_root_install_state(anchor), self.get_root_certificate_path(anchor)
+        state = self._get_root_install_state(anchor)
+        path = self.get_root_certificate_path(anchor)
         detail, hint = _STATE_MESSAGES[state]
         if state == "stale" and not path.exists():
             detail, hint = self._explain_bundled_root(anchor)
@@ -235,7 +236,8 @@ def _prepare_image_ca_update_command(root: Path) -> list[str]:
     The command runs the host's copy of the tool.
     """
     command = list(_DEBIAN.command)
-    share, conf = Path("/usr/share/ca-certificates"), Path("/etc/ca-certificates.conf")
+    share = Path("/usr/share/ca-certificates")
+    conf = Path("/etc/ca-certificates.conf")
     directories = {"local": _DEBIAN.local, "etc": _DEBIAN.bundle.parent, "": share}
     for option_prefix, directory in directories.items():
         relocate_path_under_root(root, directory).mkdir(parents=True, exist_ok=True)

@@ -2,7 +2,10 @@
 
 from typing import NamedTuple
 
-INTEGER, BIT_STRING, OID, SEQUENCE = 0x02, 0x03, 0x06, 0x30
+INTEGER = 0x02
+BIT_STRING = 0x03
+OID = 0x06
+SEQUENCE = 0x30
 CONTEXT_0 = 0xA0
 INDEFINITE_LENGTH = 0x80
 END_OF_CONTENTS = b"\0\0"
@@ -19,7 +22,8 @@ class Element(NamedTuple):
 
     def list_children(self) -> list["Element"]:
         """Parse the contents as a series of elements. Raises `ValueError` if they are not."""
-        children, rest = [], self.content
+        children = []
+        rest = self.content
         while rest:
             children.append(read_element(rest))
             rest = rest[len(children[-1].raw) :]
@@ -29,7 +33,8 @@ class Element(NamedTuple):
         """Return an object identifier in dotted form. Raises `ValueError` if this is not one."""
         if self.tag != OID or len(self.content) > OID_BYTES_MAX:
             raise ValueError("not an object identifier")
-        arcs, value = [], 0
+        arcs = []
+        value = 0
         for octet in self.content:
             value = value << 7 | octet & 0x7F
             if not octet & 0x80:

@@ -18,9 +18,15 @@ IGNORED_MAX = 16
 
 _COMMON_NAME = "2.5.4.3"
 _EXTENSION_REQUESTS = ("1.2.840.113549.1.9.14", "1.3.6.1.4.1.311.2.1.14")
-_SAN, _BASIC_CONSTRAINTS, _EXTENDED_KEY_USAGE = "2.5.29.17", "2.5.29.19", "2.5.29.37"
+_SAN = "2.5.29.17"
+_BASIC_CONSTRAINTS = "2.5.29.19"
+_EXTENDED_KEY_USAGE = "2.5.29.37"
 _TLS_USAGES = ("1.3.6.1.5.5.7.3.1", "1.3.6.1.5.5.7.3.2")
-_BOOLEAN, _EMAIL, _DNS_NAME, _URI, _IP_ADDRESS = 0x01, 0x81, 0x82, 0x86, 0x87
+_BOOLEAN = 0x01
+_EMAIL = 0x81
+_DNS_NAME = 0x82
+_URI = 0x86
+_IP_ADDRESS = 0x87
 _CODECS = {0x14: "latin-1", 0x1C: "utf-32-be", 0x1E: "utf-16-be"}
 """The encodings of T61String, UniversalString and BMPString. The other types are UTF-8 or ASCII."""
 

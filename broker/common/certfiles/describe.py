@@ -241,9 +241,11 @@ def describe_csr(der: bytes) -> Description:
     try:
         with warnings.catch_warnings(action="ignore"):  # about the length of an attribute
             request = x509.load_der_x509_csr(der)
-            subject, key = request.subject.rfc4514_string(), _describe_subject_public_key(request)
+            subject = request.subject.rfc4514_string()
+            key = _describe_subject_public_key(request)
     except PARSE_ERRORS:
-        names, note = read_csr_fields(der).names, "not valid DER; only `device sign` can read it"
+        names = read_csr_fields(der).names
+        note = "not valid DER; only `device sign` can read it"
         return Description(kind="CSR", names=names, note=note)
     return Description(kind="CSR", subject=subject, names=get_sans(request), key=key)
 

@@ -43,7 +43,8 @@ def _describe_certificate(certificate: serialization.SSHCertificate) -> Descript
         problem = ""
     except InvalidSignature:
         problem = "its signature is invalid"
-    start, end = certificate.valid_after, certificate.valid_before
+    start = certificate.valid_after
+    end = certificate.valid_before
     options = ", ".join(
         f"{name.decode(errors='replace')} {value.decode(errors='replace')}".strip()
         for name, value in certificate.critical_options.items()

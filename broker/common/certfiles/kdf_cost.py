@@ -9,7 +9,11 @@ from typing import NamedTuple
 ITERATIONS_MAX = 5_000_000
 """Limit for a whole file. OWASP's advice of 1.3 million fits three times, as PKCS #12 needs."""
 
-_INTEGER, _OCTET_STRING, _OID, _CONSTRUCTED, _LONG_FORM = 0x02, 0x04, 0x06, 0x20, 0x80
+_INTEGER = 0x02
+_OCTET_STRING = 0x04
+_OID = 0x06
+_CONSTRUCTED = 0x20
+_LONG_FORM = 0x80
 _DEPTH_MAX = 24
 _PBE_PREFIXES = (bytes.fromhex("2a864886f70d0105"), bytes.fromhex("2a864886f70d010c01"))
 """The OID arcs of PKCS #5 (RFC 8018) and of the PKCS #12 schemes (RFC 7292)."""
@@ -63,13 +67,15 @@ def _parse(data: bytes, at: int, end: int, depth: int) -> tuple[list[_Element], 
     """
     elements: list[_Element] = []
     while at + 2 <= end and depth < _DEPTH_MAX:
-        tag, length = data[at], data[at + 1]
+        tag = data[at]
+        length = data[at + 1]
         at += 2
         if not tag:
             return elements, at
         is_indefinite = length == _LONG_FORM
         if length > _LONG_FORM:
-            start, at = at, at + length - _LONG_FORM
+            start = at
+            at = at + length - _LONG_FORM
             length = int.from_bytes(data[start:at])
         stop = end if is_indefinite else min(end, at + length)
         if tag & _CONSTRUCTED:

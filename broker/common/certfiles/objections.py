@@ -40,7 +40,8 @@ def find_in_certificate(certificate: x509.Certificate) -> Iterator[str]:
     if is_server and not _is_ca(certificate) and not get_sans(certificate):
         yield "it has no subject alternative name, and browsers ignore the common name"
     try:
-        key, digest = certificate.public_key(), certificate.signature_hash_algorithm
+        key = certificate.public_key()
+        digest = certificate.signature_hash_algorithm
     except PARSE_ERRORS:
         return
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:

@@ -14,7 +14,9 @@ from broker.common.errors import FileRejectedError
 from broker.common.text import EncodingError, decode_text
 from broker.wire.base import RedactedRepr
 
-BEGIN, END, DASHES = "-----BEGIN ", "-----END ", "-----"
+BEGIN = "-----BEGIN "
+END = "-----END "
+DASHES = "-----"
 LINE_LENGTH = 64
 SEQUENCE = 0x30
 LONG_FORM = 0x80
@@ -101,12 +103,14 @@ def split_off_first_der_object(der: bytes) -> tuple[bytes, bytes]:
     """Return the first DER object and the remaining bytes. The object is empty if there is none."""
     if len(der) < 2 or der[0] != SEQUENCE:  # noqa: PLR2004 (a tag and a length)
         return b"", der
-    header, length = 2, der[1]
+    header = 2
+    length = der[1]
     if length == LONG_FORM:
         return der, b""  # indefinite-length BER, which older browsers use for PKCS #12
     if length > LONG_FORM:
         length_bytes = length - LONG_FORM
-        header, length = header + length_bytes, int.from_bytes(der[2 : 2 + length_bytes])
+        header = header + length_bytes
+        length = int.from_bytes(der[2 : 2 + length_bytes])
         if length_bytes > LENGTH_OCTETS_MAX:
             return b"", der
     end = header + length
@@ -209,7 +213,8 @@ def _decode_bare_base64(text: str, content: bytes, name: str) -> bytes:
             binascii.a2b_base64(_strip_non_base64(text), strict_mode=True)
         )
     except ValueError:
-        der, rest = b"", b""
+        der = b""
+        rest = b""
     if not der or rest:
         raise FileRejectedError(
             f"{name} contains no certificate, key, CSR or CRL",

@@ -15,7 +15,8 @@ from broker.common.text import normalize_whitespace
 from broker.wire.ssh_formats import hash_public_key
 
 FILE_BYTES_MAX = 32_768
-RSA_BITS_MIN, RSA_BITS_MAX = 2_048, 16_384
+RSA_BITS_MIN = 2_048
+RSA_BITS_MAX = 16_384
 CERTIFICATE_SUFFIX = "-cert-v01@openssh.com"
 SUPPORTED_TYPES = frozenset(
     {"ssh-ed25519", "ssh-rsa", *(f"ecdsa-sha2-nistp{bits}" for bits in (256, 384, 521))}
@@ -129,7 +130,8 @@ def parse_certificate(text: str) -> SSHCertificateInfo | None:
 
 def encode_public_key(key: serialization.SSHCertPublicKeyTypes) -> str:
     """Return a key as a line of a `.pub` file."""
-    encoding, key_format = serialization.Encoding.OpenSSH, serialization.PublicFormat.OpenSSH
+    encoding = serialization.Encoding.OpenSSH
+    key_format = serialization.PublicFormat.OpenSSH
     return key.public_bytes(encoding, key_format).decode()
 
 

@@ -51,7 +51,8 @@ def verify_proof(proof: SSHHostKeyProof, subject: str) -> str | None:
     message = _CONTEXT + subject.encode()
     try:
         public = parse_public_key(proof.public_key, "the host key")
-        key, signature = public.key, base64.b64decode(proof.signature)
+        key = public.key
+        signature = base64.b64decode(proof.signature)
         if isinstance(key, rsa.RSAPublicKey):
             key.verify(signature, message, padding.PKCS1v15(), hashes.SHA256())
         elif isinstance(key, ec.EllipticCurvePublicKey):

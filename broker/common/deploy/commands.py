@@ -24,8 +24,10 @@ from broker.common.deploy import lineage, programs
 from broker.common.deploy.messages import Destination
 from broker.common.deploy.units import ReloadError
 
-OUTPUT_BYTES_MAX, REASON_LENGTH_MAX = 1 << 20, 200
-STOP_MS, POLL_MS = 5_000, 50
+OUTPUT_BYTES_MAX = 1 << 20
+REASON_LENGTH_MAX = 200
+STOP_MS = 5_000
+POLL_MS = 50
 _MARIADB_SCRIPT = 'if systemctl -q is-active mariadb; then mariadb --skip-ssl -e "{}"; fi'
 _CORRECTED_SCRIPTS = {
     _MARIADB_SCRIPT.format("FLUSH SSL"): _MARIADB_SCRIPT.format("FLUSH LOCAL SSL")
@@ -75,7 +77,8 @@ def run(
     keep_children: bool = False,
 ) -> bytes:
     """Return a command's output, or raise `ReloadError` without its possibly secret arguments."""
-    name, started_ms = Path(command[0]).name, monotonic_ms()
+    name = Path(command[0]).name
+    started_ms = monotonic_ms()
     environment = {"PATH": programs.PATH, "HOME": pwd.getpwuid(0).pw_dir, **variables}
     try:
         if has_systemd():
@@ -113,7 +116,8 @@ def _run_in_unit(
     Unlike files, FIFOs cannot fill /run. The arguments are in a script, because any user can read
     a unit's properties.
     """
-    name, deadline_ms = Path(command[0]).name, monotonic_ms() + timeout_ms
+    name = Path(command[0]).name
+    deadline_ms = monotonic_ms() + timeout_ms
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="certmesh.", dir="/run")))
         fifos = [stack.enter_context(_open_fifo(directory / n)) for n in ("status", "out", "err")]

@@ -72,7 +72,8 @@ def _may_replace(other: Container, recorded: Destination) -> bool:
         return False
     if not _is_compose_name(recorded.container):
         return True
-    project, service = re.escape(other.compose_project), re.escape(other.compose_service)
+    project = re.escape(other.compose_project)
+    service = re.escape(other.compose_service)
     is_same_project = _is_compose_name(recorded.container, project=project)
     return is_same_project or _is_compose_name(recorded.container, service=service)
 
@@ -92,7 +93,8 @@ def _find_by_name(
     engines: Sequence[str], name: str
 ) -> tuple[list[tuple[str, Container]], list[str]]:
     """Return the matches, and why the other engines have none."""
-    found, reasons = [], []
+    found = []
+    reasons = []
     for engine in filter(None, map(programs.find, engines)):
         try:
             if containers.is_engine_stopped(engine):

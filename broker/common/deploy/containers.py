@@ -314,7 +314,9 @@ def list_replicas(destination: Destination, container: Container) -> list[str]:
 
 def _reload_one(destination: Destination, request: DeployRequest) -> DeployResult:
     """Restart a container or run the command in it. Start it only if this deployment broke it."""
-    engine, name, directory = destination.engine, destination.container, destination.directory
+    engine = destination.engine
+    name = destination.container
+    directory = destination.directory
     touched: tuple[str, ...] = ()
     try:
         if (before := _find(destination)) is None:
@@ -391,7 +393,8 @@ def _restart_with_network_users(engine: str, container: Container, timeout_ms: i
 
 
 def _restart_unit(engine: str, container: Container, unit: str, timeout_ms: int) -> None:
-    name, deadline_ms = container.plain_name, monotonic_ms() + timeout_ms
+    name = container.plain_name
+    deadline_ms = monotonic_ms() + timeout_ms
     commands.run([programs.find("systemctl"), "restart", "--", unit], timeout_ms, {})
     while monotonic_ms() < deadline_ms and units.show([unit], INSPECT_MS / 1000)[0].is_running:
         with contextlib.suppress(ReloadError):  # the unit is still creating it
@@ -491,7 +494,8 @@ def find_unit(container: Container) -> str:
     """
     if not commands.has_systemd():
         return ""
-    labels, name = container.config.labels or {}, re.escape(container.plain_name)
+    labels = container.config.labels or {}
+    name = re.escape(container.plain_name)
     if label := labels.get("PODMAN_SYSTEMD_UNIT"):
         with contextlib.suppress(ReloadError):  # the label names no unit
             if (state := units.show([label], INSPECT_MS / 1000)[0]).is_running:

@@ -14,7 +14,8 @@ from broker.common.deploy.messages import Destination
 from broker.common.host import service_files
 from broker.common.runtime import unsafe_dirs
 
-KEYSTORE, KEYSTORE_PASSWORD = "keystore.p12", "keystore.password"
+KEYSTORE = "keystore.p12"
+KEYSTORE_PASSWORD = "keystore.password"
 TRUSTSTORE = "truststore.p12"
 PARENT_MODE = 0o755
 

@@ -26,7 +26,8 @@ def build(destination: Destination, request: DeployRequest, backup: Path) -> dic
     Raises:
         ValueError: The password is lost or unusable, or a PEM file is malformed.
     """
-    has_key, roots = "key.pem" in request.files, _list_roots(destination, request)
+    has_key = "key.pem" in request.files
+    roots = _list_roots(destination, request)
     if not has_key and not roots:
         return {}
     text = _load_password_file(destination, request, backup)

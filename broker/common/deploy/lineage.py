@@ -12,7 +12,9 @@ from broker.common.deploy.messages import Destination
 from broker.common.runtime import unsafe_dirs
 from broker.wire.hostname import is_dns_name
 
-CERT, KEY, MARKER = "cert.pem", "privkey.pem", ".certmesh-lineage"
+CERT = "cert.pem"
+KEY = "privkey.pem"
+MARKER = ".certmesh-lineage"
 _PEM_END = b"-----END CERTIFICATE-----\n"
 
 

@@ -13,7 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/snap/bin"
-SYMLINKS_MAX, SHEBANG_BYTES_MAX = 40, 256
+SYMLINKS_MAX = 40
+SHEBANG_BYTES_MAX = 256
 _INTERPRETER = re.compile(r"(?:[bd]?a|[kz])?sh|(?:python|perl|ruby|php|node)[\d.]*|source|\.")
 _OPTION_WITH_VALUE = re.compile(r"[-+][a-z]*[oO]|-[WXd]")
 _RELATIVE_SCRIPT = re.compile(r"[\w./-]+\.(?:(?:ba)?sh|py|pl|rb|php|js)|[\w.-]+(?:/[\w.-]+)+")
@@ -62,7 +63,9 @@ def _read_interpreter(program: str) -> str:
 
 def _check_path(file: str) -> str:
     """Resolve a path as the kernel does, and check each directory and symlink on the way."""
-    resolved, parts, links = Path("/"), list(Path(file).parts), 0
+    resolved = Path("/")
+    parts = list(Path(file).parts)
+    links = 0
     while parts:
         path = resolved / parts.pop(0)
         try:

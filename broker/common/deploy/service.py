@@ -20,11 +20,13 @@ from broker.wire.json_files import decode_json
 from broker.wire.replacement import ServiceSetup
 
 STATUS_FILE = "status.json"
-TRUST_RECORD_FILE, LOAD_RECORD_FILE = "trust-delivered", "loaded.json"
+TRUST_RECORD_FILE = "trust-delivered"
+LOAD_RECORD_FILE = "loaded.json"
 """The worker's records of the CA and CRL files that a service has been given, and has loaded."""
 SOURCE_KEYS_DIR = "source-keys"
 """Where a node that has no root helper keeps the keys of a service's source."""
-PROBE_WAIT_MS, HOOK_TIMEOUT_MS = 10_000, 30_000
+PROBE_WAIT_MS = 10_000
+HOOK_TIMEOUT_MS = 30_000
 
 
 class ServiceDescription(msgspec.Struct, frozen=True):

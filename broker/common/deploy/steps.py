@@ -27,7 +27,9 @@ def run(destination: Destination, request: DeployRequest, private: PrivateFiles)
         return _observe(destination, request)
     if request.recover:
         return units.reload(destination, request)
-    directory, pems, is_foreign = destination.directory, request.files, False
+    directory = destination.directory
+    pems = request.files
+    is_foreign = False
     try:
         if destination.source:
             pems = source_keys.add_key_files(pems, private.source_keys)

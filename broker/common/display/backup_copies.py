@@ -13,7 +13,8 @@ OUTDATED_S = 7 * DAY_S
 
 def summarize(view: StatusView) -> str:
     """Return the sentence for `status` and the dashboard, or "" if there is nothing to say."""
-    copies, has_standby = view.backup_copies, bool(standby_text.list_standbys(view.standbys))
+    copies = view.backup_copies
+    has_standby = bool(standby_text.list_standbys(view.standbys))
     if view.kept_backup_at is not None and view.node.role == "member":
         return (
             f"This host keeps a copy of the CA's backup (made "

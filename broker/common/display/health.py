@@ -47,7 +47,8 @@ def explain(problem: HealthProblem) -> str:
 
 def format_remedy(problem: HealthProblem) -> str:
     """Say what to do and where, or return "" if the text of an older node says so already."""
-    action, origin = problem.action, f"on {problem.node}: " if problem.node else ""
+    action = problem.action
+    origin = f"on {problem.node}: " if problem.node else ""
     if action is None:
         return "" if problem.remedy.removeprefix(origin) in problem.text else problem.remedy
     if action.host == problem.node:
@@ -129,7 +130,8 @@ def _adapt_command(problem: HealthProblem, format_command: FormatCommand) -> Hea
     arguments = _LOCAL_COMMANDS.get(problem.code)
     if arguments is None or problem.node:
         return problem
-    plain, adapted = f"certmesh {arguments}", format_command(arguments)
+    plain = f"certmesh {arguments}"
+    adapted = format_command(arguments)
     text, remedy = (part.replace(plain, adapted) for part in (problem.text, problem.remedy))
     action = problem.action
     if action is not None:

@@ -84,13 +84,16 @@ def adapt(text: str, shell: Shell) -> str:
 def _rewrite(found: re.Match[str], shell: Shell) -> str:
     if not found["start"]:
         return found[0]
-    before, after = found.string[: found.start()], found.string[found.end() :]
+    before = found.string[: found.start()]
+    after = found.string[found.end() :]
     has_options = after.startswith("--")
     if not has_options and _is_for_another_host(before, after, shell.host):
         return f"{found['sudo'] or shell.prefix}certmesh "
-    prefix, options = shell.prefix, shell.options
+    prefix = shell.prefix
+    options = shell.options
     if found["sudo"] == "sudo ":
-        prefix, options = shell.root_prefix, options or shell.root_options
+        prefix = shell.root_prefix
+        options = options or shell.root_options
     return f"{prefix}{shell.program} {'' if has_options else options}"
 
 

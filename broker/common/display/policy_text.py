@@ -10,7 +10,8 @@ from broker.wire.profiles import PROFILE_ALIASES, PROFILES
 NONE = "-"
 LINE_MAX = 400
 """Two lines of this length and a short message must fit in a `Text` field."""
-YES, NO = ("yes", "true", "on"), ("no", "false", "off")
+YES = ("yes", "true", "on")
+NO = ("no", "false", "off")
 
 
 def parse_policy_patch(assignments: Sequence[str]) -> PolicyPatch:

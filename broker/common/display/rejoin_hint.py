@@ -53,7 +53,9 @@ def format_rejoin_hint(
     if reason == Reason.MEMBER_NAME_TAKEN or says_name_is_taken(host, detail):
         # A --rejoin invite would revoke the host that now has the name.
         name = f"{host}-{member_id[:4]}"
-        invite, join = f"certmesh invite create {name}", f"join --again --node-name {name} INVITE"
+        invite = f"certmesh invite create {name}"
+        join = f"join --again --node-name {name} INVITE"
     else:
-        invite, join = f"certmesh invite create {host} --rejoin", "join --again INVITE"
+        invite = f"certmesh invite create {host} --rejoin"
+        join = "join --again INVITE"
     return f"on the primary, run {invite}, then on this host: {command(join)}"

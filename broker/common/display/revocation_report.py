@@ -135,7 +135,8 @@ def describe_host_remnant(answer: RevocationAnswer) -> Problem | None:
 
 def iter_plan_warnings(plan: EndAccessAnswer, command: CommandFormat = _PLAIN) -> Iterator[Problem]:
     """Yield the reasons why the person may have access that the plan does not list."""
-    person, gap = plan.person, plan.gap
+    person = plan.person
+    gap = plan.gap
     for name in plan.unmatched:
         text = f"found no access to end for {name}"
         if any(one.name == name for one in plan.unrecorded):

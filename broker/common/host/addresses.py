@@ -145,7 +145,8 @@ def _list_stable() -> list[InterfaceAddress]:
     """Return the stable addresses of this machine that other machines could connect to."""
     import ifaddr  # noqa: PLC0415 (lazy import: few processes need it)
 
-    unstable, addresses = set(_iter_unstable_ipv6_addresses()), []
+    unstable = set(_iter_unstable_ipv6_addresses())
+    addresses = []
     for adapter in ifaddr.get_adapters():
         texts = [
             adapter_ip.ip if isinstance(adapter_ip.ip, str) else adapter_ip.ip[0]
@@ -157,7 +158,8 @@ def _list_stable() -> list[InterfaceAddress]:
             if advertised_addresses.is_routable(text) and text not in unstable
         ]
         if stable:
-            internal, tunnel = _is_internal_bridge(adapter.name), _is_tunnel(adapter.name)
+            internal = _is_internal_bridge(adapter.name)
+            tunnel = _is_tunnel(adapter.name)
             addresses += [InterfaceAddress(text, internal, tunnel) for text in stable]
     return addresses
 

@@ -12,7 +12,9 @@ READ_BYTES: Final = 4096
 
 _MYSQL_LOGIN: Final = MYSQL_SSL_REQUEST[4:] + b"\0\0mysql_native_password\0"
 """A HandshakeResponse41 without a user name or password."""
-_MYSQL_OK, _MYSQL_AUTH_SWITCH, _MYSQL_QUIT = b"\x00", b"\xfe", b"\x01"
+_MYSQL_OK = b"\x00"
+_MYSQL_AUTH_SWITCH = b"\xfe"
+_MYSQL_QUIT = b"\x01"
 
 
 class Stream(Protocol):

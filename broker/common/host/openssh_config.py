@@ -107,7 +107,8 @@ def _read_file(
     for number, line in enumerate(text.split("\n"), start=1):
         if (match := _LINE.fullmatch(line)) is None:
             continue
-        keyword, value = match[1].lower(), match[2]
+        keyword = match[1].lower()
+        value = match[2]
         if keyword in {"match", "host"}:
             block = f"{match[1]} {value}"
         elif keyword == "include":

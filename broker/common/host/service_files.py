@@ -22,7 +22,8 @@ _ID_MAX = 2**32 - 2
 
 def find_directory(paths: Paths, host: str) -> Path:
     """Return the directory of the service certificates, wherever they are at the moment."""
-    link, directory = _get_services_symlink_path(paths, host), paths.certificates / SERVICES_DIR
+    link = _get_services_symlink_path(paths, host)
+    directory = paths.certificates / SERVICES_DIR
     is_legacy = symlink_copies.is_real_directory(link) and not any(directory.glob("*.json"))
     return link if is_legacy else directory
 
@@ -36,7 +37,8 @@ def migrate_legacy_directory(paths: Paths, host: str) -> bool:
     to its parent, so the entries are moved one by one. An entry that is in both places comes from a
     copy that followed the symlink.
     """
-    link, directory = _get_services_symlink_path(paths, host), paths.certificates / SERVICES_DIR
+    link = _get_services_symlink_path(paths, host)
+    directory = paths.certificates / SERVICES_DIR
     if link.is_symlink():
         return True
     if link.is_dir():
@@ -73,7 +75,8 @@ def resolve_user_and_group(owner: str) -> tuple[int, int]:
             account = (
                 pwd.getpwuid(int(user)) if _is_numeric_uid_or_gid(user) else pwd.getpwnam(user)
             )
-            uid, gid = account.pw_uid, account.pw_gid
+            uid = account.pw_uid
+            gid = account.pw_gid
         except (KeyError, ValueError):
             if not _is_numeric_uid_or_gid(user):
                 raise LookupError(f"there is no user {user!r} on this host") from None

@@ -153,7 +153,8 @@ def _find_in_systemd() -> Daemon | None:
         any(answers(endpoint.to_local()) for endpoint in sockets)
         units = _show_units()
     for unit in units:
-        name, pid = unit["Id"][0], int(unit.get("MainPID", ["0"])[0])
+        name = unit["Id"][0]
+        pid = int(unit.get("MainPID", ["0"])[0])
         if pid and (daemon := _read_process(pid) or _read_unit_process(name, pid)):
             return msgspec.structs.replace(daemon, unit=name, sockets=sockets)
     return None

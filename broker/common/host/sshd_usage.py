@@ -73,7 +73,8 @@ def check(
         return SSHFileUsage(
             problem="sshd is not running, or this node cannot see it", hint="start sshd"
         )
-    config, is_checked = read_config(daemon), is_unchanged_since_enable(server, daemon)
+    config = read_config(daemon)
+    is_checked = is_unchanged_since_enable(server, daemon)
     if config.unreadable and not is_checked:
         return SSHFileUsage(
             problem=f"cannot tell whether sshd enforces revocations without {config.unreadable[0]}",

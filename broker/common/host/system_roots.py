@@ -23,7 +23,8 @@ def load() -> tuple[bytes, ...]:
 @functools.lru_cache(maxsize=1)
 def _parse(file: Path, _changed_ns: int) -> tuple[bytes, ...]:
     """Leave out a root that cannot be parsed, because it would make every chain invalid."""
-    roots, content = [], file.read_bytes()
+    roots = []
+    content = file.read_bytes()
     for block in parse_pem_or_der_blocks(content, str(file)) if content else ():
         with suppress(*PARSE_ERRORS):
             load_third_party_certificate(block.der)

@@ -71,7 +71,8 @@ def fetch_presented_chains(
         at_address = replace(target, host=address)
         return fetch_certificate_chain(at_address, server_name, step_s, on_connected, key_type)
 
-    chains, errors = [], []
+    chains = []
+    errors = []
     for address in addresses[:ADDRESSES_MAX]:
         try:
             chain = fetch(address)

@@ -23,7 +23,9 @@ RESPONSE_TIMEOUT_S: Final = 2.0
 """How long to wait for a refusal. A server that is still silent is waiting for a request."""
 RESPONSE_BYTES_MAX: Final = 4096
 
-_CHANGE_CIPHER_SPEC, _HANDSHAKE, _ENCRYPTED = 20, 22, 23
+_CHANGE_CIPHER_SPEC = 20
+_HANDSHAKE = 22
+_ENCRYPTED = 23
 _CERTIFICATE: Final = 11
 _HEADER_BYTES: Final = 5
 
@@ -82,7 +84,8 @@ class _Stream:
 
     def __init__(self, connection: socket.socket, context: ssl.SSLContext, name: str) -> None:
         self._connection = connection
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._timeout_s = CONNECT_TIMEOUT_S
         self._sent = b""
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=name or None)

@@ -41,7 +41,8 @@ class MetricsRecorder:
 
     def observe_duration_ms(self, metric: Metric, took_ms: int, *labels: str) -> None:
         """Add one observation to a histogram."""
-        histogram, duration_s = self._get_histogram(metric, labels), took_ms / 1000
+        histogram = self._get_histogram(metric, labels)
+        duration_s = took_ms / 1000
         histogram.buckets[bisect_left(metric.bounds_s, duration_s)] += 1
         histogram.sum_s += duration_s
 

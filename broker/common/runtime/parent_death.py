@@ -15,7 +15,8 @@ import sys
 from broker.common.runtime.exit_codes import Exit
 
 _PR_SET_PDEATHSIG = 1
-_STDIN, _STDOUT = 0, 1
+_STDIN = 0
+_STDOUT = 1
 
 
 def die_with_parent() -> None:

@@ -120,7 +120,8 @@ def drop_privileges(required: RequiredPrivileges, paths: Paths, settings: Settin
 def drop_capabilities(keep: frozenset[int]) -> None:
     """Drop all capabilities except `keep` from this thread and from anything it starts."""
     libc = ctypes.CDLL(None, use_errno=True)
-    header, sets = _CapHeader(_CAPABILITY_VERSION_3, 0), (_CapData * 2)()
+    header = _CapHeader(_CAPABILITY_VERSION_3, 0)
+    sets = (_CapData * 2)()
     if libc.capget(ctypes.byref(header), sets) != 0:
         raise OSError(ctypes.get_errno(), "capget")
     if sets[0].effective & (1 << CAP_SETPCAP):

@@ -15,7 +15,8 @@ import msgspec
 from broker.common.clock import boottime_ms
 
 POLL_INTERVAL_MS = 10
-_STATE, _START_TIME = 0, 19
+_STATE = 0
+_START_TIME = 19
 """Indexes into the fields of /proc/PID/stat that follow the command name."""
 
 

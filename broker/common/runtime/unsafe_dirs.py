@@ -27,7 +27,8 @@ def reject_path_other_users_could_create(path: Path) -> None:
     absolute = Path(os.path.abspath(path))  # noqa: PTH100 (symlinks must not be resolved)
     for part in (*reversed(absolute.parents), absolute):
         try:
-            status, parent_status = part.lstat(), part.parent.stat()
+            status = part.lstat()
+            parent_status = part.parent.stat()
         except OSError:  # missing or inaccessible: opening the path reports that
             return
         trusted = status.st_uid in (ROOT_UID, os.geteuid())
@@ -144,11 +145,13 @@ def _walk(path: Path, *, follows_other_users: bool) -> Iterator[tuple[list[_Step
 
     Each component is opened relative to the previous one, so none can be swapped after its check.
     """
-    remaining, steps = list(path.absolute().parts), list[_Step]()
+    remaining = list(path.absolute().parts)
+    steps = list[_Step]()
     descriptors = [os.open("/", os.O_PATH)]
     try:
         while remaining:
-            name, parent = remaining.pop(0), descriptors[-1]
+            name = remaining.pop(0)
+            parent = descriptors[-1]
             descriptors.append(os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=parent))
             steps.append(_Step(os.fstat(descriptors[-1]), os.fstat(parent)))
             if not steps[-1].is_symlink:

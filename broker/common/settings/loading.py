@@ -81,14 +81,16 @@ def parse_layers(raw: dict[str, Any], environ: Mapping[str, str], path: Path) ->
         settings = _restrict_for_rehearsal(settings)
         return SettingsLayers(settings, settings, {}, {})
     merged = apply_environment_overrides(raw, environ)
-    own, rejected = shared.find_own_values(merged), {}
+    own = shared.find_own_values(merged)
+    rejected = {}
     values = shared.read_file(Path(settings.node.data_dir or path.parent))
     for name, feature in shared.FEATURES.items():
         if name not in values:
             continue
         try:
             candidate = shared.merge(merged, settings.listen, feature, values[name])
-            settings, merged = parse_settings(candidate, name), candidate
+            settings = parse_settings(candidate, name)
+            merged = candidate
         except SettingsError as error:
             rejected[name] = error.detail
         except ValueError as error:

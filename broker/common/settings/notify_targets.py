@@ -89,7 +89,8 @@ class NotifyTarget(RedactedRepr, msgspec.Struct, frozen=True):
             raise ValueError("gotify requires gotify_token_file")
 
     def _validate_http(self, parts: SplitResult) -> None:
-        kind, host = self.kind, parts.hostname or ""
+        kind = self.kind
+        host = parts.hostname or ""
         if parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host)):
             return
         if parts.scheme != "http" or "allow_http" not in OPTION_KEYS[kind]:

@@ -141,7 +141,8 @@ def list_client_paths(
     IP address is asked without SNI, as its clients do (RFC 6066 section 3). A target that is one
     of the DNS names stands only for itself.
     """
-    parsed, names = parse_tls_probe_target(target), list_server_names(target, sans)
+    parsed = parse_tls_probe_target(target)
+    names = list_server_names(target, sans)
     paths = [ClientPath(name, one) for one in (target, *other_targets) for name in names]
     if names != [parsed.host.lower()] and not parsed.is_loopback_only:
         at_addresses = (replace(parsed, host=san) for san in sans if is_ip_address(san))

@@ -145,7 +145,8 @@ def merge(
     Raises:
         ValueError: Another listener of this node has the shared port.
     """
-    own, merged = find_own_values(raw), dict(raw)
+    own = find_own_values(raw)
+    merged = dict(raw)
     if feature.is_target and feature.keys[0] in own:
         return merged  # never send the shared secret to this node's own target
     for key in feature.keys:

@@ -52,7 +52,8 @@ def list_certificates(
         MalformedMessageError: The cursor or the holder kind is invalid.
     """
     authority.node.require_key_holder_role()
-    ledger, selection = authority.ledger, _build_certificate_filter(request, caller.now)
+    ledger = authority.ledger
+    selection = _build_certificate_filter(request, caller.now)
     limit = max(1, min(request.limit, PAGE_MAX))
     rows = ledger.list_certificates(selection, limit + 1, _parse_cursor(request.after))
     entries: list[wire.CertificateListEntry] = []
@@ -270,7 +271,8 @@ def _verify_and_build_row(authority: AuthorityState, der: bytes) -> InventoryRow
     ledger = authority.ledger
     ids = leaf.subject.get_attributes_for_oid(x509.NameOID.SERIAL_NUMBER)
     holder_id = str(ids[0].value) if ids else ""
-    member, guest = ledger.member(holder_id), ledger.get_guest(holder_id)
+    member = ledger.member(holder_id)
+    guest = ledger.get_guest(holder_id)
     return InventoryRow(
         serial=f"{leaf.serial_number:x}",
         kind=HolderKind.UNKNOWN,

@@ -50,7 +50,8 @@ def verify_journal_hash_chain(
     rows = connection.execute(_SELECT_MISMATCHES, (MISMATCH_ROWS_MAX,)).fetchall()
     if chain.first_bad is not None:
         return AuditReport(chain, ())  # rows of a broken chain are not evidence
-    hosts, in_gaps = set[str](), set[str]()
+    hosts = set[str]()
+    in_gaps = set[str]()
     for payload, actor in rows:
         if isinstance(fact := decode_and_unwrap_record(payload), JournalHeadMismatchDetected):
             (in_gaps if actor == GAP_ACTOR else hosts).add(fact.host)

@@ -70,7 +70,8 @@ def attach(review: MergeConflict, gap: Gap) -> MergeConflict:
 
 
 def insert_if_attached(db: Connection, review: MergeConflict) -> None:
-    start, end = review.lost_side, review.kept_side
+    start = review.lost_side
+    end = review.kept_side
     if review.rule not in GAP_RULES or start is None or end is None:
         return
     seen = _HEAD.fullmatch(start.value)

@@ -62,10 +62,8 @@ def apply_guest_created(
     db: Connection, fact: facts.GuestCreated, ctx: sql_common.JournalRowContext
 ) -> None:
     """Insert a guest, as revoked if it or its host has already been revoked."""
-    names, below = (
-        sql_common.encode_json_column(fact.names),
-        sql_common.encode_json_column(fact.below),
-    )
+    names = sql_common.encode_json_column(fact.names)
+    below = sql_common.encode_json_column(fact.below)
     row = (fact.label, names, fact.use, fact.lifetime_s, fact.host_id, below)
     values = (fact.guest_id, ctx.sequence, *row, ctx.at, ctx.stamp.sort_key)
     if not db.execute(
@@ -87,10 +85,8 @@ def apply_guest_names_changed(
     """Update a guest's granted names, and revoke its certificates that have a removed name."""
     sql_common.index_journal_row_by_holder(db, fact.guest_id, ctx.sequence)
     stamp = ctx.stamp.sort_key
-    granted, below = (
-        sql_common.encode_json_column(fact.names),
-        sql_common.encode_json_column(fact.below),
-    )
+    granted = sql_common.encode_json_column(fact.names)
+    below = sql_common.encode_json_column(fact.below)
     values = (granted, fact.lifetime_s, below, stamp, fact.guest_id, stamp)
     before = db.execute(_ACTIVE_GRANT, (fact.guest_id,)).fetchone()
     is_latest = db.execute(_UPDATE_GRANT, values).rowcount
@@ -98,7 +94,8 @@ def apply_guest_names_changed(
     if not is_latest or before is None:
         return
     old_names, old_below = map(sql_common.decode_string_list_column, before)
-    old, new = {*old_names, *old_below}, {*fact.names, *fact.below}
+    old = {*old_names, *old_below}
+    new = {*fact.names, *fact.below}
     changes = [(fact.guest_id, name, ctx.at, int(name in old)) for name in sorted(old ^ new)]
     db.executemany(_INSERT_NAME_CHANGE, changes)
     if set(old_names) - set(fact.names) or set(old_below) - set(fact.below):
@@ -219,7 +216,9 @@ def _mark_superseded_certificates(
     A certificate is superseded by a later one that covers all its names. A certificate issued by
     this primary always counts as the latest, regardless of the clock.
     """
-    names, age, sequence = set(fact.names), (fact.not_before, fact.serial), ctx.sequence
+    names = set(fact.names)
+    age = (fact.not_before, fact.serial)
+    sequence = ctx.sequence
     others = db.execute(_CURRENT_CERTIFICATES, (fact.guest_id, sequence)).fetchall()
     for other, serial, other_names, not_before in others:
         older = not ctx.adopted or (not_before, serial) < age

@@ -149,9 +149,11 @@ def verify_hash_chain(
             in the ledger are verified.
     """
     watermark = trim_watermark.read_watermark(connection)
-    start, previous = watermark.sequence, watermark.hash
+    start = watermark.sequence
+    previous = watermark.hash
     if known is not None and known.sequence >= start and has_row(connection, known):
-        start, previous = known.sequence, bytes.fromhex(known.hash)
+        start = known.sequence
+        previous = bytes.fromhex(known.hash)
     elif (
         start
         and (problem := trim_watermark.find_first_corrupt_row(connection, watermark, archive))

@@ -166,7 +166,8 @@ class Ledger(
             raise ValueError(f"{row.event} has an integer that is too large to store") from error
         except connection.DatabaseError as error:
             raise self._translate_error_and_roll_back(error) from error
-        before, self._head = self.mesh_state_cache_key, journal.make_journal_head_from_row(row)
+        before = self.mesh_state_cache_key
+        self._head = journal.make_journal_head_from_row(row)
         if isinstance(fact, PER_CERTIFICATE_FACTS):
             self._mesh_head_cache = (self._head.hash, before)
         return row

@@ -193,7 +193,8 @@ class LoginQueries(Store):
     def list_unlisted_certificates_of_blocked(self, now: int) -> list[LoginCertificateRow]:
         """Return blocked people's unexpired certificates whose serial is not revoked by itself."""
         blocks = self._fetch_rows(BlockRow, f"{_BLOCKS} WHERE lifted = 0")
-        labels, accounts = {b.label for b in blocks}, {b.person_id for b in blocks}
+        labels = {b.label for b in blocks}
+        accounts = {b.person_id for b in blocks}
         rows = self._list_login_certificates(_UNLISTED, now) if blocks else ()
         return [row for row in rows if row.person_id in accounts or row.names & labels]
 

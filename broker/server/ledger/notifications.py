@@ -176,7 +176,8 @@ class NotificationStore(Store):
 
     def insert_outbox_entry(self, entry: OutboxRow) -> None:
         """Store an outbox entry whose delivery began while the ledger was not writable."""
-        notice, tries = entry.notice, _encode(dict(entry.tries))
+        notice = entry.notice
+        tries = _encode(dict(entry.tries))
         with self._join_or_begin_transaction() as connection:
             connection.execute(
                 """INSERT INTO notices (notice_id, body, state, attempts, tries)
@@ -225,5 +226,6 @@ def _decode_notification(body: bytes) -> Notification:
 
 
 def _to_outbox_row(row: columns.Columns) -> OutboxRow:
-    notice, tries = _decode_notification(row["body"]), _tries_decoder.decode(row["tries"])
+    notice = _decode_notification(row["body"])
+    tries = _tries_decoder.decode(row["tries"])
     return columns.to_row(OutboxRow, row, notice=notice, tries=tries)

@@ -152,7 +152,8 @@ def migrate(
     Raises:
         ValueError: The file is newer than `migrations`. Callers must check this first.
     """
-    before, newest = read_schema_version(connection), len(migrations)
+    before = read_schema_version(connection)
+    newest = len(migrations)
     if before > newest:
         raise ValueError(f"user_version={before} known={newest}")
     if before == newest:

@@ -124,9 +124,15 @@ def apply_ssh_certificate_issued(
     One from a split-brain merge does not become current if the holder has a newer one.
     """
     if isinstance(fact, facts_ssh.SSHHostCertified):
-        usage, holder_id, label, names = "host", fact.member_id, fact.host, fact.principals
+        usage = "host"
+        holder_id = fact.member_id
+        label = fact.host
+        names = fact.principals
     else:
-        usage, holder_id, label, names = "user", fact.key_hash, fact.label, fact.roles
+        usage = "user"
+        holder_id = fact.key_hash
+        label = fact.label
+        names = fact.roles
     holder = (usage, holder_id, label, fact.key_hash, sql_common.encode_json_column(names))
     row = (ctx.sequence, fact.serial, *holder, fact.not_before, fact.not_after, fact.pin)
     if not db.execute(

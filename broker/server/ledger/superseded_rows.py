@@ -65,10 +65,8 @@ class _MemberCertificateHistory(msgspec.Struct):
     def record_issued_certificate(self, sequence: int, fact: _Issued) -> None:
         if isinstance(fact, facts.CertificateRenewed):
             self.rows.append(_RemovalCandidate(sequence, fact.not_after))
-        self.newest, self.latest_not_after = (
-            (sequence, fact),
-            max(self.latest_not_after, fact.not_after),
-        )
+        self.newest = (sequence, fact)
+        self.latest_not_after = max(self.latest_not_after, fact.not_after)
 
     def record_ssh_certificate(self, sequence: int, fact: facts.SSHHostCertified) -> list[int]:
         """Process an SSH host certificate and return the rows of those that expired before it."""
@@ -175,10 +173,8 @@ def _keep_member_rows(member: _MemberCertificateHistory, sequence: int, fact: An
     """Exempt a member's pending entries from removal if `fact` affects its certificates."""
     match fact:
         case facts.CertificateIssued() | facts.CertificateRenewed():
-            member.newest, member.latest_not_after = (
-                None,
-                max(member.latest_not_after, fact.not_after),
-            )
+            member.newest = None
+            member.latest_not_after = max(member.latest_not_after, fact.not_after)
             # It may be deployed soon.
             member.latest_not_before = max(member.latest_not_before, fact.not_before)
         case facts.MemberRenamed():

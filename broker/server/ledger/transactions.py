@@ -84,7 +84,8 @@ class Store:
             raise
         finally:
             self._is_committing = False
-        self._durable_head, self._durable_term = self._head, self._term
+        self._durable_head = self._head
+        self._durable_term = self._term
         self._in_transaction = False
 
     def rollback(self) -> None:
@@ -230,5 +231,6 @@ class Store:
         self._failed = self._in_transaction
 
     def _discard_changes(self) -> None:
-        self._head, self._term = self._durable_head, self._durable_term
+        self._head = self._durable_head
+        self._term = self._durable_term
         self._backend.rollback()

@@ -95,7 +95,8 @@ def _iter_kept_rows(connection: Connection, watermark: TrimWatermark) -> Iterato
 def _find_first_bad_archived_row(
     archive: JournalArchive, watermark: TrimWatermark, retained: dict[int, bytes]
 ) -> tuple[int, str] | None:
-    last, previous = 0, GENESIS
+    last = 0
+    previous = GENESIS
     try:
         for row in archive.rows(0, watermark.sequence):
             if row.previous_hash != previous:
@@ -104,7 +105,8 @@ def _find_first_bad_archived_row(
                 )
             if retained.get(row.sequence, row.hash) != row.hash:
                 return row.sequence, "the row differs from its archived copy"
-            last, previous = row.sequence, row.hash
+            last = row.sequence
+            previous = row.hash
     except (LedgerDamagedError, StorageError) as error:
         return last + 1, f"{error.detail}; {error.hint}"
     return (

@@ -132,12 +132,14 @@ def _choose_unused_backup_path(params: BackupParams) -> Path:
     Two backups can start in the same second, and a request whose reply was lost leaves its file
     behind.
     """
-    path, timestamp = Path(params.target), params.moment
+    path = Path(params.target)
+    timestamp = params.moment
     while timestamp and os.path.lexists(path):
         name = path.name.replace(
             format_filename_time(timestamp), format_filename_time(timestamp + 1)
         )
-        path, timestamp = path.with_name(name), UnixSeconds(timestamp + 1)
+        path = path.with_name(name)
+        timestamp = UnixSeconds(timestamp + 1)
     return path
 
 

@@ -39,7 +39,8 @@ def verify_ledger(
     ledger: Ledger, header: backup_format.BackupHeader, membership: Membership
 ) -> MeshRow:
     """Check a backup's ledger against its header and membership file; return the mesh record."""
-    mesh, head = ledger.mesh(), ledger.head
+    mesh = ledger.mesh()
+    head = ledger.head
     if (head.term, head.sequence, head.hash) != (header.term, header.sequence, header.head_hash):
         raise errors.BackupRejectedError("the journal in this backup does not match the header")
     if mesh is None or mesh.mesh_id != header.mesh_id or mesh.pin != header.pin:

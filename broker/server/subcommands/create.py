@@ -114,17 +114,16 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
     )
     move_aside_interrupted_setup_files(paths)
     ensure_private_directory(paths.data)
-    mesh_id, now = secrets.token_hex(16), wall_clock_s()
+    mesh_id = secrets.token_hex(16)
+    now = wall_clock_s()
     external_chain = (
         external_root.build_chain_to_external_root(request.outside, request.outside_key)
         if request.outside
         else ()
     )
     external_root.require_chain_valid_at(external_chain, now)
-    names, serials = (
-        external_root.get_ca_subjects_for_path_length(external_chain),
-        (_generate_certificate_serial(), _generate_certificate_serial()),
-    )
+    names = external_root.get_ca_subjects_for_path_length(external_chain)
+    serials = (_generate_certificate_serial(), _generate_certificate_serial())
     authority = create_authority(
         CAProfile(
             mesh_id=mesh_id,
@@ -150,7 +149,8 @@ def create_mesh(settings: Settings, paths: Paths, request: CreateMeshParams) -> 
         for fact in cross_facts
         for problem in _check_external_chain(fact, authority, request, now, paths)
     ]
-    totp, recovery = os.urandom(TOTP_SECRET_BYTES), os.urandom(recovery_kit.RECOVERY_BYTES)
+    totp = os.urandom(TOTP_SECRET_BYTES)
+    recovery = os.urandom(recovery_kit.RECOVERY_BYTES)
     sealed = _write_ca_key_directory(settings, paths, authority, mesh_id, totp, request, recovery)
     pin = compute_sha256_fingerprint(authority.root)
     member_id = secrets.token_hex(16)
@@ -234,12 +234,11 @@ def _build_external_root_journal_records(
     """Return the journal record for the external root, with a cross-signature if `key` is given."""
     if not external_chain:
         return ()
-    pin, cross = compute_sha256_fingerprint(authority.root), b""
+    pin = compute_sha256_fingerprint(authority.root)
+    cross = b""
     if key:
-        serials, mesh_chain = (
-            (_generate_certificate_serial(), _generate_certificate_serial()),
-            (authority.root, authority.issuing),
-        )
+        serials = (_generate_certificate_serial(), _generate_certificate_serial())
+        mesh_chain = (authority.root, authority.issuing)
         cross = external_root.cross_sign_mesh_root(external_chain, key, mesh_chain, serials)
     return (RootCrossSigned(pin, external_chain[-1] if cross else b"".join(external_chain), cross),)
 
@@ -249,7 +248,8 @@ def _check_external_chain(
 ) -> Iterator[Problem]:
     """Reject a chain that no client would accept, and return warnings about partial failures."""
     issuer = Issuer.open(root=ca.root, issuing=ca.issuing, issuing_key=ca.issuing_key)
-    policy, domain = request.policy, make_mesh_internal_domain(request.name)
+    policy = request.policy
+    domain = make_mesh_internal_domain(request.name)
     require_external_chain_usable(issuer, policy, (fact.cross, fact.root), now, paths.data)
     chain = ExternalChain(fact.cross, fact.root)
     return chain.iter_warnings((*policy.names, *policy.networks), domain, ca.issuing)

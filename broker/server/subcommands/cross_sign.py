@@ -29,10 +29,8 @@ def run_cross_signing_csr_command(settings: Settings, paths: Paths) -> int:
     """Read `CrossSignCSRParams` from stdin and print a CSR for the mesh's root."""
 
     def build_cross_signing_csr(raw: bytes) -> cross_sign_and_migrate.CrossSignCSRResult:
-        params, vault = (
-            msgspec.json.decode(raw, type=cross_sign_and_migrate.CrossSignCSRParams),
-            require_ca_key_directory(paths),
-        )
+        params = msgspec.json.decode(raw, type=cross_sign_and_migrate.CrossSignCSRParams)
+        vault = require_ca_key_directory(paths)
         shared = b""
         if params.kit:
             with read_local_ledger(settings, paths) as db:
@@ -50,10 +48,8 @@ def run_cross_sign_root_command(_settings: Settings, paths: Paths) -> int:
     """Read `CrossSignParams` from stdin, cross-sign the mesh's root and print the result."""
 
     def sign_with_external_root(raw: bytes) -> cross_sign_and_migrate.CrossSignResult:
-        params, vault = (
-            msgspec.json.decode(raw, type=cross_sign_and_migrate.CrossSignParams),
-            require_ca_key_directory(paths),
-        )
+        params = msgspec.json.decode(raw, type=cross_sign_and_migrate.CrossSignParams)
+        vault = require_ca_key_directory(paths)
         chain = external_root.build_chain_to_external_root(params.outside, params.key)
         external_root.require_chain_valid_at(chain, wall_clock_s())
         serials = (

@@ -182,7 +182,8 @@ def _export_audit_log(ledger: Ledger) -> Iterator[bytes]:
 
     A damaged archive does not block the destruction: a placeholder line reports the missing rows.
     """
-    after, trimmed = 0, ledger.get_archived_rows_watermark().sequence
+    after = 0
+    trimmed = ledger.get_archived_rows_watermark().sequence
     while True:
         try:
             rows = ledger.list_audit_rows(after, PAGE_ROWS)

@@ -69,7 +69,8 @@ class RenewalAtExpiryDrill(FailoverDrill):
         """Check that each member's certificate could still be renewed on the day it expires."""
         if self._issuer is None:
             return CheckResult("skip", "the drill could not unlock the CA key")
-        failures, count = [], 0
+        failures = []
+        count = 0
         for member, certificate in self._iter_members_with_certificates():
             count += 1
             try:
@@ -87,11 +88,14 @@ class RenewalAtExpiryDrill(FailoverDrill):
 
     def _check_services(self) -> CheckResult:
         """Check the grant and the names of each service. SSH uses the names of its member."""
-        ledger, mesh = self._get_copied_ledger(), self._get_mesh_row_or_raise()
+        ledger = self._get_copied_ledger()
+        mesh = self._get_mesh_row_or_raise()
         deployed = load_saved_reports(ledger).list_deployed_serials()
-        failures, count = [], 0
+        failures = []
+        count = 0
         for member_id, label in sorted({*ledger.list_granted_services(), *deployed}):
-            member, guest = ledger.member(member_id), ledger.find_service(member_id, label)
+            member = ledger.member(member_id)
+            guest = ledger.find_service(member_id, label)
             if member is None or member.state != "active":
                 continue
             count += 1
@@ -116,7 +120,8 @@ class RenewalAtExpiryDrill(FailoverDrill):
             MeshError: The renewal would fail.
         """
         assert self._issuer is not None
-        mesh, expires_at = self._get_mesh_row_or_raise(), max(certificate.not_after, wall_clock_s())
+        mesh = self._get_mesh_row_or_raise()
+        expires_at = max(certificate.not_after, wall_clock_s())
         if disallowed := find_disallowed_sans(mesh.policy, mesh.domain, member.sans):
             raise KeyRejectedError(f"the policy does not allow {', '.join(disallowed)}")
         if expires_at >= self._issuer.not_after:
@@ -140,11 +145,13 @@ class RenewalAtExpiryDrill(FailoverDrill):
         )
 
     def _iter_members_with_certificates(self) -> Iterator[tuple[MemberRow, CertificateRow]]:
-        after, remaining = "", MEMBERS_MAX
+        after = ""
+        remaining = MEMBERS_MAX
         while remaining > 0 and (
             page := self._get_copied_ledger().list_members_page(after, PAGE_SIZE)
         ):
             for member, certificate in page:
                 if member.state == "active" and certificate is not None:
                     yield member, certificate
-            after, remaining = page[-1][0].host, remaining - len(page)
+            after = page[-1][0].host
+            remaining = remaining - len(page)

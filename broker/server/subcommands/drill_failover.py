@@ -82,7 +82,9 @@ class FailoverDrill:
     """
 
     def __init__(self, settings: Settings, paths: Paths, workdir: Path) -> None:
-        self._settings, self._paths, self._workdir = settings, paths, workdir
+        self._settings = settings
+        self._paths = paths
+        self._workdir = workdir
         self._steps: list[DrillCheckResult] = []
         self._ledger: Ledger | None = None
         self._issuer: Issuer | None = None
@@ -119,7 +121,9 @@ class FailoverDrill:
         try:
             state, detail, hint = check()
         except MeshError as error:
-            state, detail, hint = "fail", error.detail, error.hint
+            state = "fail"
+            detail = error.detail
+            hint = error.hint
         elapsed_ms = boottime_ms() - started_ms
         step = DrillCheckResult(
             name, state, detail[:TEXT_LENGTH_MAX], hint[:TEXT_LENGTH_MAX], elapsed_ms
@@ -197,7 +201,8 @@ class FailoverDrill:
         )
 
     def _simulate_promotion_to_primary(self) -> CheckResult:
-        ledger, membership = self._get_copied_ledger(), self._get_copied_membership()
+        ledger = self._get_copied_ledger()
+        membership = self._get_copied_membership()
         before = max(ledger.term, ledger.head.term)
         fact = FailoverPromoted(membership.member_id, membership.host, ACTOR, "rehearsed on a copy")
         ledger.begin()
@@ -216,7 +221,8 @@ class FailoverDrill:
     def _check_ca_can_issue_certificate(self) -> CheckResult:
         if self._issuer is None:
             return CheckResult("skip", "the drill could not unlock the CA key")
-        ledger, now = self._get_copied_ledger(), wall_clock_s()
+        ledger = self._get_copied_ledger()
+        now = wall_clock_s()
         member = self._pick_member_for_test_certificate()
         issued = issue_and_verify_test_certificate(
             self._issuer, self._get_mesh_row_or_raise(), member, now
@@ -235,7 +241,8 @@ class FailoverDrill:
 
     def _build_pre_drill_report(self) -> DrillReport:
         """Return a report that describes the mesh before the drill modifies the copy."""
-        ledger, membership = self._get_copied_ledger(), self._get_copied_membership()
+        ledger = self._get_copied_ledger()
+        membership = self._get_copied_membership()
         primaries = [row.host for row in ledger.list_ca_key_holders() if row.role == "primary"]
         return DrillReport(
             steps=(),
@@ -253,7 +260,8 @@ class FailoverDrill:
 
         Members are assumed to have the same CRLs as this node.
         """
-        ledger, vault = self._get_copied_ledger(), load_ca_key_directory(self._workdir / "ca")
+        ledger = self._get_copied_ledger()
+        vault = load_ca_key_directory(self._workdir / "ca")
         weakest = ledger.find_member_with_earliest_expiry()
         expiry_dates = (
             read_ca_and_crl_expiry_dates(ledger, vault.issuing, vault.root)

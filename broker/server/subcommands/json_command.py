@@ -12,7 +12,8 @@ from broker.common.runtime.exit_codes import Exit
 def run_json_command(command: Callable[[], object]) -> int:
     """Print the result of `command`, or the `MeshError` that it raises. Return the exit status."""
     try:
-        reply, status = command(), Exit.OK
+        reply = command()
+        status = Exit.OK
     except MeshError as error:
         reply = error.to_dict()
         status = Exit.CONFLICT if isinstance(error, MeshExistsError) else Exit.FAILED

@@ -183,7 +183,8 @@ def _verify_extracted_files(
         with closing(Ledger.open(workdir / LEDGER, node=header.host)) as ledger:
             mesh = backup_contents.verify_ledger(ledger, header, membership)
             origin = backup_origin.verify(ledger, vault, opened.slot_id, params)
-            rows, members = ledger.head.sequence, ledger.member_count()
+            rows = ledger.head.sequence
+            members = ledger.member_count()
             has_root_key = bool(
                 vault.sealed.root_key_copies or ledger.get_shared_root_key(mesh.pin)
             )
@@ -209,7 +210,8 @@ def _verify_extracted_files(
 
 
 def _read_lost_host(ledger: Ledger, mesh: MeshRow, member_id: str) -> replacement.LostHost:
-    member, reports = ledger.member(member_id), load_saved_reports(ledger)
+    member = ledger.member(member_id)
+    reports = load_saved_reports(ledger)
     assert member is not None
     had = host_services.read_from_backup(ledger, reports, member_id)
     return replacement.LostHost(ledger, mesh, member, reports, had)
@@ -263,7 +265,8 @@ def _mark_ledger_as_restored(backup: ExtractedBackup, *, is_rehearsal: bool) -> 
 
     The ID distinguishes the rows that this copy writes from those of the original ledger.
     """
-    path, header = backup.workdir / LEDGER, backup.header
+    path = backup.workdir / LEDGER
+    header = backup.header
     assign_new_incarnation_id(path)
     with closing(Ledger.open(path, node=header.host)) as ledger:
         marker = RestoreMarker(
@@ -291,7 +294,8 @@ def _mark_ledger_as_restored(backup: ExtractedBackup, *, is_rehearsal: bool) -> 
 
 def _build_election_state(ledger: Ledger, host: str) -> PersistedElectionState:
     """Return the restored node's election state. A former primary does not resume serving."""
-    raw, term = ledger.get_local_value(LOCAL_ELECTION), ledger.term
+    raw = ledger.get_local_value(LOCAL_ELECTION)
+    term = ledger.term
     stored = (
         decode_untagged_struct(raw, PersistedElectionState)
         if raw

@@ -40,7 +40,8 @@ def seal_root_key(paths: Paths, params: SealRootKeyParams) -> bytes:
         NotFoundError: This node, or the backup, does not have the active CA's root key.
         BadPassphraseError: The kit or the passphrase is wrong.
     """
-    vault, secret = require_ca_key_directory(paths), recovery_kit.parse_recovery_secret(params.kit)
+    vault = require_ca_key_directory(paths)
+    secret = recovery_kit.parse_recovery_secret(params.kit)
     if params.backup:
         source = _find_in_backup(paths, Path(params.backup), vault, secret)
     else:

@@ -55,7 +55,8 @@ def copy_ca_key_directory(live: Path, copy: Path) -> int:
     """
     count = 0
     for suffix in ("", f".{OLD_SUFFIX}"):
-        source, target = append_suffix(live, suffix), append_suffix(copy, suffix)
+        source = append_suffix(live, suffix)
+        target = append_suffix(copy, suffix)
         try:
             count += _copy_files(source, target) if source.is_dir() else 0
         except FileNotFoundError:

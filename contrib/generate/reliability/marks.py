@@ -32,7 +32,8 @@ def parse_coverage_annotations(text: str) -> Iterator[str]:
     """Yield each mark in the text, such as `row 14` or `P12`, expanding ranges."""
     for group in _GROUP.finditer(text):
         for part in _PART.finditer(group[1]):
-            first, last = int(part[2]), int(part[3] or part[2])
+            first = int(part[2])
+            last = int(part[3] or part[2])
             for number in range(first, last + 1):
                 yield f"P{number}" if part[1] else f"row {number}"
 

@@ -19,8 +19,14 @@ ERROR_PREFIX = "urn:ietf:params:acme:error:"
 BAD_NONCE = "JWS has an invalid anti-replay nonce"
 """Do not reword: acme.sh retries only when it sees exactly this sentence."""
 
-BAD_REQUEST, UNAUTHORIZED, FORBIDDEN, NOT_FOUND, CONFLICT = 400, 401, 403, 404, 409
-TOO_MANY, INTERNAL_ERROR, UNAVAILABLE = 429, 500, 503
+BAD_REQUEST = 400
+UNAUTHORIZED = 401
+FORBIDDEN = 403
+NOT_FOUND = 404
+CONFLICT = 409
+TOO_MANY = 429
+INTERNAL_ERROR = 500
+UNAVAILABLE = 503
 
 _PROBLEM_TYPES: Mapping[ErrorCode, tuple[str, int]] = MappingProxyType(
     {
@@ -92,12 +98,17 @@ class ProblemResponse(msgspec.Struct, frozen=True):
 
 def build_acme_problem_response(http_error: HTTPError) -> ProblemResponse:
     """Convert any request error to an ACME error response."""
-    error, extra_fields, headers = http_error.error, {}, dict(http_error.headers)
+    error = http_error.error
+    extra_fields = {}
+    headers = dict(http_error.headers)
     if isinstance(error, ACMEError):
-        kind, status, extra_fields = error.kind, error.status, dict(error.more)
+        kind = error.kind
+        status = error.status
+        extra_fields = dict(error.more)
         headers |= error.headers
     elif http_error.status in _HTTP_LAYER_STATUSES:
-        kind, status = "malformed", http_error.status
+        kind = "malformed"
+        status = http_error.status
     else:
         kind, status = _PROBLEM_TYPES.get(error.code, _DEFAULT_PROBLEM)
     if status in {TOO_MANY, UNAVAILABLE}:

@@ -98,7 +98,8 @@ def build_order_object(base_url: BaseURL, acme_order: ACMEOrder) -> JSONObject:
 
 def build_authorization_object(base_url: BaseURL, acme_order: ACMEOrder, index: int) -> JSONObject:
     """Return the authorization object for the order's name at `index`."""
-    name, proof = acme_order.names[index], _get_authorization_state_at_index(acme_order, index)
+    name = acme_order.names[index]
+    proof = _get_authorization_state_at_index(acme_order, index)
     status = _AUTHORIZATION_STATUS[proof.state]
     if _is_order_expired(acme_order):
         status = "expired"

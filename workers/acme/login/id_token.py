@@ -156,10 +156,8 @@ def check_claims(token: UnverifiedToken, config: LoginConfig, now: int) -> Verif
 
 def _select_groups(claim: object, config: LoginConfig) -> tuple[str, ...]:
     """Return a bounded list of groups, starting with those that have a rule."""
-    mapped, values = (
-        {rule.name for rule in config.groups},
-        claim if isinstance(claim, list | dict) else [claim],  # Zitadel's roles are keys
-    )
+    mapped = {rule.name for rule in config.groups}
+    values = claim if isinstance(claim, list | dict) else [claim]  # Zitadel's roles are keys
     groups = {
         name for name in values if isinstance(name, str) and 0 < len(name) <= CLAIM_LENGTH_MAX
     }

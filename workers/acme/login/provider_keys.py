@@ -21,7 +21,8 @@ class ProviderKeys:
 
     def __init__(self, paths: Paths, outbound: OutboundSettings, issuer: str) -> None:
         self.issuer = issuer
-        self._paths, self._outbound = paths, outbound
+        self._paths = paths
+        self._outbound = outbound
         self._crl_version = ""
         self._keys: list[id_token.Key] = []
         self._failure: PeerUnreachableError | None = None
@@ -71,7 +72,10 @@ class ProviderKeys:
                 OIDCProvider.fetch_keys
             )
         except PeerUnreachableError as error:
-            self._failure, self._retry_at_ms = error, boottime_ms() + RETRY_INTERVAL_MS
+            self._failure = error
+            self._retry_at_ms = boottime_ms() + RETRY_INTERVAL_MS
         else:
-            self._keys, self._failure = id_token.import_keys(jwks), None
-            self._expires_ms, self._crl_version = boottime_ms() + MAX_AGE_MS, crl_version
+            self._keys = id_token.import_keys(jwks)
+            self._failure = None
+            self._expires_ms = boottime_ms() + MAX_AGE_MS
+            self._crl_version = crl_version

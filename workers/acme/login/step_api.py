@@ -71,7 +71,8 @@ class StepAPI:
         primary: PrimaryClient,
         get_roots: Callable[[], str],
     ) -> None:
-        self._paths, self._outbound = paths, outbound
+        self._paths = paths
+        self._outbound = outbound
         self._primary = primary
         self._get_roots = get_roots
         self._keys = ProviderKeys(paths, outbound, "")

@@ -34,8 +34,11 @@ class Handover:
         self.password = formats.generate_pkcs12_password()
         self.issued: IssuedCertificateChain | None = None
         self.earlier_until: UnixSeconds | None = None
-        self._broker, self._key, self._request = broker, key, request
-        self._guest_id, self._file = "", b""
+        self._broker = broker
+        self._key = key
+        self._request = request
+        self._guest_id = ""
+        self._file = b""
         self._lock = asyncio.Lock()
 
     @classmethod
@@ -71,9 +74,11 @@ class Handover:
         handover = cls(broker, key, request)
         if known is None:
             result = await broker.ask(request, wire.GuestCertificateIssued)
-            handover._guest_id, handover.issued = result.guest.guest_id, result.issued
+            handover._guest_id = result.guest.guest_id
+            handover.issued = result.issued
         else:
-            handover._guest_id, handover.earlier_until = known.guest.guest_id, known.guest.not_after
+            handover._guest_id = known.guest.guest_id
+            handover.earlier_until = known.guest.not_after
             with contextlib.suppress(NotPrimaryError):  # an older primary cannot check
                 await broker.ask(wire.CheckGuestIssue(request), Ack)
         return handover

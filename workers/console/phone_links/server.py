@@ -39,7 +39,9 @@ from workers.shared.httpserver.routes import (
 from workers.shared.httpserver.server import HTTPServer
 from workers.shared.trust_page.content import TrustPageContent, load_inputs
 
-OPEN_MAX, KEPT_MAX, ADDRESSES_MAX = 16, 64, 4
+OPEN_MAX = 16
+KEPT_MAX = 64
+ADDRESSES_MAX = 4
 SECRET_BYTES = 16
 LIMITS = HTTPServerLimits(body_bytes=0, per_source=8, connections=32, keepalive_s=5, drain_s=1)
 FAILED = "This link has expired, or does not work. Ask the person who gave it to you for a new one."
@@ -60,7 +62,9 @@ class PhoneLinks:
     """Creates, serves and closes links. The port is open only while a link is."""
 
     def __init__(self, settings: Settings, paths: Paths, broker: BrokerRequester) -> None:
-        self._settings, self._paths, self._broker = settings, paths, broker
+        self._settings = settings
+        self._paths = paths
+        self._broker = broker
         self._links: dict[str, _Link] = {}
         self._timers: dict[str, asyncio.Task[None]] = {}
         self._lock = asyncio.Lock()
@@ -96,10 +100,13 @@ class PhoneLinks:
     async def end(self, link_id: str) -> None:
         """Close a link, and forget its key and password."""
         async with self._lock:
-            link, timer = self._links[link_id], self._timers.pop(link_id, None)
+            link = self._links[link_id]
+            timer = self._timers.pop(link_id, None)
             if timer is not None and timer is not asyncio.current_task():
                 timer.cancel()
-            handover, link.handover, link.secret = link.handover, None, ""
+            handover = link.handover
+            link.handover = None
+            link.secret = ""
             link.view = replace(link.view, url="", password="")
             await self._close_port_if_unused()
         if handover is not None:
@@ -119,7 +126,8 @@ class PhoneLinks:
         trust = await self._broker.ask(GetCACertificatesAndCRLs(), CACertificatesAndCRLsReply)
         if (inputs := load_inputs(self._settings, self._paths, trust)) is None:
             raise UnavailableError("this node is not ready yet", hint="retry in a moment")
-        page, secret = TrustPageContent(inputs), secrets.token_urlsafe(SECRET_BYTES)
+        page = TrustPageContent(inputs)
+        secret = secrets.token_urlsafe(SECRET_BYTES)
         handover = await Handover.prepare(self._broker, body, caller)
         view = PhoneLink(
             link_id=secrets.token_hex(SECRET_BYTES),

@@ -132,7 +132,8 @@ async def search_audit_log(
     """Return matching entries before `before`, oldest first, and where the search stopped."""
     matches: list[audit.AuditLogEntry] = []
     window = ROWS_SHOWN if filters == NO_FILTER else PAGE_SIZE
-    lowest, end = max(1, before - SEARCHED_MAX), before
+    lowest = max(1, before - SEARCHED_MAX)
+    end = before
     while end > lowest and len(matches) < ROWS_SHOWN:
         start = max(lowest, end - window)
         pages = _iter_audit_pages(broker, start - 1, end)
@@ -141,7 +142,8 @@ async def search_audit_log(
         if len(page_matches) > remaining:
             page_matches = page_matches[-remaining:]
             start = page_matches[0].sequence
-        matches, end = page_matches + matches, start
+        matches = page_matches + matches
+        end = start
     return matches, end
 
 

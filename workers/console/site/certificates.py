@@ -54,10 +54,8 @@ DELIVERY_STATES = ("served", "installed", "stale", "failed", "away")
 
 async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
     status = await broker.ask(GetStatus(limit=1), StatusView)
-    search, state = (
-        request.query.get("q", "").strip().lower(),
-        request.query.get("state") or "active",
-    )
+    search = request.query.get("q", "").strip().lower()
+    state = request.query.get("state") or "active"
     delivery = state if state in DELIVERY_STATES else ""
     page = wire.ListMembers(limit=MEMBERS_MAX, order="expiry", state=delivery)
     members = {m.serial: m for m in (await broker.ask(page, wire.MembersView)).members}

@@ -44,7 +44,8 @@ class CommandFormatter:
     """Formats commands for the dashboard of `host`. Other hosts are taken to use `sudo` alike."""
 
     def __init__(self, shell: hints.Shell, host: str = "") -> None:
-        self._shell, self._host = shell, host
+        self._shell = shell
+        self._host = host
 
     def format(self, arguments: str, host: str = "") -> str:
         shell = self._get_shell(host)
@@ -60,10 +61,12 @@ class CommandFormatter:
 
     def advise_problem(self, problem: HealthProblem) -> Advice:
         """Present a problem. That of an older node has no `action`, and so no copy button."""
-        node, action = problem.node, problem.action or Action()
+        node = problem.node
+        action = problem.action or Action()
         message = self.shorten(health.summarize(problem), node)
         detail = self.adapt(problem.detail, node)
-        command, host = _COMMAND.fullmatch(action.command), action.host or self._host
+        command = _COMMAND.fullmatch(action.command)
+        host = action.host or self._host
         if command and node in {"", host}:  # a host gets no copy button for a command on another
             note = f"{self.adapt(action.advice, node)}:" if action.advice else ""
             return Advice(message, command["arguments"], host, note, detail)

@@ -70,7 +70,8 @@ class AddStandbyForm(RedactedRepr, Body, frozen=True):
 
 
 async def _add_standby(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    form, caller = request.get_typed_body(AddStandbyForm), request.caller
+    form = request.get_typed_body(AddStandbyForm)
+    caller = request.caller
     assert isinstance(caller, SessionCaller), "every page requires a session"
     if not caller.by_certificate:
         _require_browser_key(form, caller)
@@ -122,14 +123,17 @@ async def fetch_recent_term_start_entries(
 
 
 async def _find_first_entry_of_term(broker: BrokerRequester, entry: AuditLogEntry) -> AuditLogEntry:
-    lowest, highest, first = 1, entry.sequence, entry
+    lowest = 1
+    highest = entry.sequence
+    first = entry
     while lowest < highest:
         middle = (lowest + highest) // 2
         row = await _fetch_journal_entry(broker, middle)
         if row is not None and row.term < entry.term:
             lowest = middle + 1
         else:
-            first, highest = row or first, middle
+            first = row or first
+            highest = middle
     return first
 
 

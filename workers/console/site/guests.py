@@ -56,7 +56,8 @@ async def _build_guest_page_context(
     request: HTTPRequest, broker: BrokerRequester
 ) -> Content | HTTPResponse:
     view = await broker.ask(validate_request(GetGuest(request.parameters["name"])), GuestView)
-    guest, owner = view.guest, None
+    guest = view.guest
+    owner = None
     if guest.state == "active" and not guest.host:
         owner = await find_owner(request, broker, AccessKind.DEVICE, guest.label)
     elif guest.state == "active" and await _is_reported(guest, broker):

@@ -68,7 +68,8 @@ def build_status_headline(
 
 def _describe_current_outage(status: StatusView, tick_ms: int) -> StatusHeadline | None:
     """Describe a problem that stops the CA or a host from working right now."""
-    node, until = status.node, status.survives_until
+    node = status.node
+    until = status.survives_until
     if node.rehearsal:
         return StatusHeadline("This is a rehearsal of a restore.", "plain")
     if node.put_out:

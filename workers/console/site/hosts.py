@@ -26,7 +26,8 @@ async def _build_page_context(request: HTTPRequest, broker: BrokerRequester) -> 
     }
 
     def rank(host: MemberListEntry) -> tuple[bool, bool, bool, bool, str]:
-        is_fine, is_online = host.host not in troubled, host.state != "away"
+        is_fine = host.host not in troubled
+        is_online = host.state != "away"
         return host.role != "primary", host.role != "standby", is_fine, is_online, host.host
 
     def matches(host: MemberListEntry) -> bool:

@@ -86,7 +86,8 @@ def _find_nearest_key_type(previous: str) -> guests.KeyType:
 
 
 async def _issue(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    form, caller = request.get_typed_body(IssueForm), request.caller
+    form = request.get_typed_body(IssueForm)
+    caller = request.caller
     form = replace(form, label=form.label.lower())
     if not form.label:
         raise MalformedMessageError("the device needs a name", hint="enter one, such as printer")

@@ -98,10 +98,8 @@ async def _preview_policy_change(
 
 def _list_changed_policy_settings(before: Policy, after: Policy) -> list[tuple[str, str, str]]:
     """Return the label, old value and new value of each changed setting."""
-    old, labels = (
-        dict(format_policy_items(before)),
-        {rule.key: rule.label for rule in POLICY_FIELDS},
-    )
+    old = dict(format_policy_items(before))
+    labels = {rule.key: rule.label for rule in POLICY_FIELDS}
     return [
         (labels.get(key, key), old[key], new)
         for key, new in format_policy_items(after)

@@ -65,7 +65,8 @@ def build_process_detail_page_spec(
     """Return the page for a single process."""
 
     async def build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
-        name, all_tiles = request.parameters["name"], await _fetch_process_tiles(broker, history)
+        name = request.parameters["name"]
+        all_tiles = await _fetch_process_tiles(broker, history)
         tile = next((candidate for candidate in all_tiles if candidate.name == name), None)
         if tile is None:
             raise NotFoundError(f"this host has no process named {name}", hint="certmesh ps")

@@ -102,7 +102,8 @@ class DashboardSite:
     ) -> None:
         self.sessions = sessions
         self._tick_ms = settings.failover.tick.ms
-        self._api, self._paths = api, paths
+        self._api = api
+        self._paths = paths
         self._changes = changes
         self._shell = detect_shell(paths.home, os.geteuid())
         self._renderer = render.TemplateRenderer()

@@ -41,7 +41,8 @@ def _parse_name(request: HTTPRequest) -> GetService:
 
 
 async def _show(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    view, grant = await broker.ask(_parse_name(request), ServiceView), None
+    view = await broker.ask(_parse_name(request), ServiceView)
+    grant = None
     if not view.deployment.source:
         with suppress(NotFoundError, NotPrimaryError):  # only a key holder knows it
             grant = await broker.ask(GetGuest(request.parameters["name"]), GuestView)
@@ -65,11 +66,14 @@ def _iter_certificates(
     """Only those that are newer than the one in use are known never to have replaced it."""
     is_newer = any(one.serial == deployed_serial for one in newest_first)
     for one in newest_first:
-        text, tone = "Certificate issued", ""
+        text = "Certificate issued"
+        tone = ""
         if one.serial == deployed_serial:
-            text, is_newer = "Certificate issued, deployed", False
+            text = "Certificate issued, deployed"
+            is_newer = False
         elif is_newer:
-            text, tone = "Certificate issued, not deployed", "warn"
+            text = "Certificate issued, not deployed"
+            tone = "warn"
         if one.state == "revoked":
             text = "Certificate issued, revoked"
         yield HistoryEntry(one.not_before + BACKDATE_S, text, tone, one.serial)

@@ -8,7 +8,8 @@ from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, StrQu
 
 
 async def _compose(request: HTTPRequest, broker: BrokerRequester) -> Content:
-    after, blocking = request.query.get("after", ""), request.query.get("block")
+    after = request.query.get("after", "")
+    blocking = request.query.get("block")
     view = await broker.ask(ListPeople(after), PeopleView)
     commands: tuple[str, ...] = ()
     if view.config is not None:

@@ -10,7 +10,9 @@ from broker.wire.guests import GuestListEntry
 from broker.wire.inventory import CertificateListEntry
 from broker.wire.node import MemberListEntry
 
-MINUTE_S, HOUR_S, DAY_S = 60, 3600, 86_400
+MINUTE_S = 60
+HOUR_S = 3600
+DAY_S = 86_400
 STEPS_S = (
     *(10, MINUTE_S, 10 * MINUTE_S, HOUR_S, 6 * HOUR_S, DAY_S, 7 * DAY_S, 14 * DAY_S),
     *(30 * DAY_S, 90 * DAY_S, 365 * DAY_S, 3650 * DAY_S),

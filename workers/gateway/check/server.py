@@ -31,7 +31,8 @@ REFRESH_S = 1.0
 FIRST_LOAD_TIMEOUT_S = 10.0
 KEEPALIVE_S = 150.0
 """Longer than the idle timeouts of Caddy and Traefik, so that they never reuse a closing socket."""
-HEADER_LINE_BYTES, HEADER_COUNT = 65_536, 256
+HEADER_LINE_BYTES = 65_536
+HEADER_COUNT = 256
 """Caddy passes on the client's headers, and its URL twice."""
 USER_HEADER = "Remote-User"
 USER_HEADER_ALIAS = "Remote_User"

@@ -45,7 +45,8 @@ def run(
 
     Each phase is saved before its work begins, so that another process can continue it.
     """
-    was_pending, errors = state.progress.is_pending, ""
+    was_pending = state.progress.is_pending
+    errors = ""
     if state.progress.phase == "reloading":
         save(state)
         if failures := target.reload():

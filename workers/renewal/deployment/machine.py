@@ -34,7 +34,8 @@ CRASHING = "the service has crashed or keeps crashing"
 
 def begin(state: DeploymentRecord, attempt: DeploymentProgress) -> DeploymentRecord:
     """Start an attempt. If it replaces one that is under way, it inherits the way back."""
-    health, earlier = state.health, state.progress
+    health = state.health
+    earlier = state.progress
     is_same = attempt.serial == earlier.serial
     was_served = health.is_working or health.is_partial
     if earlier.phase != "done" or health.is_final:
@@ -91,7 +92,8 @@ def note_rollback(
     state: DeploymentRecord, restored: str, errors: str, rules: DeploymentRules, now: int
 ) -> DeploymentRecord:
     """End an attempt. `restored` is the serial that is live again, or "" if that has failed."""
-    health, before = state.progress.cause, state.progress.before
+    health = state.progress.cause
+    before = state.progress.before
     if restored:
         health = replace(
             health,
@@ -169,7 +171,8 @@ def _watch(
 def _fail(
     state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
 ) -> DeploymentRecord:
-    health, progress = _judge(state, seen, rules, now), state.progress
+    health = _judge(state, seen, rules, now)
+    progress = state.progress
     must_roll_back = _must_roll_back(progress, seen, rules)
     if must_roll_back or health.needs_retry:
         progress = replace(progress, strikes=progress.strikes + _count_strikes(health, seen, rules))
@@ -256,7 +259,9 @@ def _silence_is_no_news(fault: DeploymentHealth, seen: Observation, rules: Deplo
 def _judge(
     state: DeploymentRecord, seen: Observation, rules: DeploymentRules, now: int
 ) -> DeploymentHealth:
-    before, progress, probes = state.health, state.progress, seen.probes or ()
+    before = state.health
+    progress = state.progress
+    probes = seen.probes or ()
     outcome = outcomes.decide_deployment_outcome(seen.failures, probes, may_roll_back=False)
     health = replace(
         _build_unconfirmed(state),
@@ -268,7 +273,8 @@ def _judge(
         is_unverified=outcomes.is_unverified(probes),
     )
     if seen.unit == "crashing" and rules.is_watched and health.step != "copy":
-        detail, step = _join(CRASHING, health.detail), health.step or "probe"
+        detail = _join(CRASHING, health.detail)
+        step = health.step or "probe"
         health = replace(_build_unconfirmed(state), state="failed", detail=detail, step=step)
     elif seen.is_silent and not rules.is_strict:
         health = replace(health, state="installed")

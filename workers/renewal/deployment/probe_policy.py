@@ -4,10 +4,12 @@ from workers.renewal.deployment.records import DeploymentRecord, DeploymentRules
 
 CHECK_INTERVAL_MS = 40_000
 """Leaves time for a failure to reach the primary's alerts within a minute."""
-DEVICE_CHECK_INTERVAL_MS, DEVICE_RETRY_MS = 600_000, 60_000
+DEVICE_CHECK_INTERVAL_MS = 600_000
+DEVICE_RETRY_MS = 60_000
 UNIT_INTERVAL_MS = 5_000
 """How often a unit or container is inspected until a deployment's deadline."""
-SETUP_MS, SETUP_INTERVAL_MS = 600_000, 5_000
+SETUP_MS = 600_000
+SETUP_INTERVAL_MS = 5_000
 """A server that lacks its first certificate is checked this often, while its owner sets it up."""
 BOOT_MS = 60_000
 """For this long after a boot, services may not have started yet."""
@@ -17,7 +19,8 @@ def get_check_interval_ms(
     state: DeploymentRecord, rules: DeploymentRules, now: int, uptime_ms: int
 ) -> int | None:
     """Return how often to probe the ports, or None for not at all."""
-    health, progress = state.health, state.progress
+    health = state.health
+    progress = state.progress
     if progress.phase in {"reloading", "rolling_back"}:
         return None
     waited_ms = abs(now - progress.reloaded_at) * 1000

@@ -34,8 +34,11 @@ class SSHTarget:
         previous: str,
         wait: Callable[[int], None],
     ) -> None:
-        self._server, self._daemon, self._wait = server, daemon, wait
-        self._certificate, self._previous = certificate, previous
+        self._server = server
+        self._daemon = daemon
+        self._wait = wait
+        self._certificate = certificate
+        self._previous = previous
         self._endpoint = _choose_endpoint(server, daemon)
         self._is_served = False
         self._problem = ""
@@ -56,7 +59,8 @@ class SSHTarget:
 
     def _try_reload(self) -> str:
         """Reload sshd if that is safe. Return what prevented it, or ""."""
-        daemon, endpoint = self._daemon, self._endpoint
+        daemon = self._daemon
+        endpoint = self._endpoint
         if daemon is None or not sshd.answers(endpoint):
             self.hint = f"check that it runs, then: {openssh.ENABLE_HINT}"
             return f"sshd does not answer on {endpoint}"
@@ -79,7 +83,8 @@ class SSHTarget:
         return Observation(failures, self._probe(), is_last=True, fallback=self.previous_serial)
 
     def _probe(self) -> Sequence[ProbeResult]:
-        name, serial = str(self._endpoint), self.serial
+        name = str(self._endpoint)
+        serial = self.serial
         if not self._is_served and not self._problem:
             self._is_served = not sshd.wait_for(
                 [self._endpoint], lambda at: sshd.serves(at, self._certificate), self._wait

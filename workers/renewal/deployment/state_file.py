@@ -34,8 +34,10 @@ class StateFile:
     """A state that cannot be written holds until it can, or until another process writes one."""
 
     def __init__(self, store: CertificateStore) -> None:
-        self._store, self._path = store, store.directory / NAME
-        self._content, self._state = b"", DeploymentRecord()
+        self._store = store
+        self._path = store.directory / NAME
+        self._content = b""
+        self._state = DeploymentRecord()
         self._is_saved = True
 
     def read(self) -> DeploymentRecord:
@@ -45,7 +47,8 @@ class StateFile:
         except OSError:
             content = b""
         if content.rstrip() != self._content.rstrip():
-            self._content, self._state = content, self._decode(content)
+            self._state = self._decode(content)
+            self._content = content
             self._is_saved = True
         elif not self._is_saved:
             self._flush()
@@ -53,7 +56,8 @@ class StateFile:
 
     def write(self, state: DeploymentRecord) -> None:
         if state != self.read():
-            self._state, self._is_saved = state, False
+            self._state = state
+            self._is_saved = False
             self._flush()
 
     def _flush(self) -> None:
@@ -66,7 +70,8 @@ class StateFile:
                 # This needs no inode and seldom a block, and other workers report from the file.
                 content = content.ljust(len(self._content))
                 self._overwrite(content)
-            self._content, self._is_saved = content, True
+            self._content = content
+            self._is_saved = True
 
     def _overwrite(self, content: bytes) -> None:
         with self._path.open("r+b") as file:
@@ -78,10 +83,8 @@ class StateFile:
 
     def _decode(self, content: bytes) -> DeploymentRecord:
         try:
-            health, stored = (
-                decode_json(content, DeploymentHealth),
-                decode_json(content, _StoredProgress),
-            )
+            health = decode_json(content, DeploymentHealth)
+            stored = decode_json(content, _StoredProgress)
         except MalformedMessageError:
             return DeploymentRecord()
         return (

@@ -16,7 +16,8 @@ from broker.common.runtime.boot_id import boot_id
 from broker.common.units import compute_backoff_ms
 from workers.renewal.services.load_record import LoadRecord, LoadRecordFile
 
-PAUSE_MS_MIN, PAUSE_MS_MAX = 30_000, 900_000
+PAUSE_MS_MIN = 30_000
+PAUSE_MS_MAX = 900_000
 
 
 class ContainerWatch:
@@ -28,7 +29,9 @@ class ContainerWatch:
         loaded: LoadRecordFile,
         send: Callable[[DeployRequest], DeployResult],
     ) -> None:
-        self._config, self._loaded, self._send = config, loaded, send
+        self._config = config
+        self._loaded = loaded
+        self._send = send
         self._record = LoadRecord()
         self._circumstances: tuple[bool, bool] | None = None
         self._next_look_ms: float = 0

@@ -12,7 +12,8 @@ from broker.common.deploy.service import ServiceDescription
 CONFIG_FILES = {"caddy": Path("/etc/caddy/Caddyfile"), "dovecot": Path("/etc/dovecot/dovecot.conf")}
 """The servers whose reload disconnects clients."""
 UNIT_DIRS = (Path("/etc/systemd/system"), Path("/run/systemd/system"))
-FILES_MAX, FILE_BYTES_MAX = 200, 1 << 20
+FILES_MAX = 200
+FILE_BYTES_MAX = 1 << 20
 
 _CLIENT_CHECK = re.compile(
     r"crl|client_auth|client_cert|ssl_ca\b|\b(ssl_server_)?ca_file|^\s*\{\$[^}]*\}\s*$",
@@ -50,7 +51,8 @@ def _has_custom_commands(server: str) -> bool:
 
 
 def _read_with_includes(main: Path) -> str:
-    texts, paths = [], [main]
+    texts = []
+    paths = [main]
     for path in paths:
         texts.append(_read(path))
         for argument in _INCLUDE.findall(texts[-1]):

@@ -85,7 +85,8 @@ class ServiceHooks(HookSet):
         self._delivered_file = directory / TRUST_RECORD_FILE
         self._loaded = LoadRecordFile(directory)
         self._reloader = Reloader(config, directory, waiter)
-        self.container, self.fetch_source = self._reloader.container, self._reloader.fetch_source
+        self.container = self._reloader.container
+        self.fetch_source = self._reloader.fetch_source
         self._edits_copies = self._loaded.read().edits_copies
         self._copied_ahead: list[str] = []
         self.on_reload: Callable[[], None] = lambda: None
@@ -109,7 +110,8 @@ class ServiceHooks(HookSet):
         if not (self._config.place or trust_changes.may_reload(self._config)):
             return ""
         files = self._read_ca_and_crl_files()
-        delivered, current = self._read_delivered(), _digest(files)
+        delivered = self._read_delivered()
+        current = _digest(files)
         if delivered == current and not self._needs_reload(files, if_unknown=False):
             return ""
         return "ca_changed" if delivered and delivered[0] != current[0] else "crl_changed"
@@ -155,7 +157,8 @@ class ServiceHooks(HookSet):
         The node often cannot enter their directory. Its change time then shows a replaced or
         deleted file, but not one that was overwritten in place.
         """
-        place, parts = self._config.place, []
+        place = self._config.place
+        parts = []
         names = () if self._edits_copies else list_names(self._config.destination)
         try:
             for path in (place, *(f"{place}/{name}" for name in names)):
@@ -267,7 +270,8 @@ class ServiceHooks(HookSet):
         return super().run("deploy", event, environment, retry=retry)
 
     def _describe_failure(self, event: str, result: DeployResult) -> FailedStep:
-        at, label = wall_clock_s(), self._config.label
+        at = wall_clock_s()
+        label = self._config.label
         return FailedStep(at, label, event, 1, 0.0, output=result.detail, step=result.step)
 
     def _record_delivery(self, trust_files: Mapping[str, bytes], *, has_reloaded: bool) -> None:

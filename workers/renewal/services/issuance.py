@@ -55,7 +55,8 @@ class Issuance(Supplier):
         deployer: CertificateDeployer,
         status: ServiceStatus,
     ) -> None:
-        self._node, self._deployer = node, deployer
+        self._node = node
+        self._deployer = deployer
         self._config, self._command = saved
         self._crl_file = node.paths.trust / CRL_FILE
         is_requested = status.request_id != saved.request.request_id
@@ -118,7 +119,8 @@ class Issuance(Supplier):
         """Ask for the requested names, and for a certificate unless `newest` already has them."""
         names = self._command.names if self.wants_names else ()
         same = newest.serial if newest and _matches_key_type_and_cn(newest, self._config) else ""
-        issued, self.names_error = None, None
+        issued = None
+        self.names_error = None
         try:
             issued = self._request(issue, same, names)
         except errors.RenewalNotDueError:

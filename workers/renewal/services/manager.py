@@ -161,7 +161,8 @@ class ServiceCertManager:
     ) -> Iterator[renewer.ServiceRenewer]:
         """Yield each service, and on a timer member again while it may be restarting."""
         yield from sorted(services, key=lambda service: service.handled_ms)
-        waiter, until_ms = self._node.waiter, boottime_ms() + probe.WAIT_MS
+        waiter = self._node.waiter
+        until_ms = boottime_ms() + probe.WAIT_MS
         is_last = not has_once_flag()
         while not is_last and (services := [s for s in services if s.awaits_restart]):
             waiter.wait(SOON_MS)
@@ -170,7 +171,8 @@ class ServiceCertManager:
 
     def list_reports(self) -> tuple[DeploymentReport, ...]:
         """Return each service's state. Above the limit, those that need attention come first."""
-        known, self._statuses = self._statuses, {}
+        known = self._statuses
+        self._statuses = {}
         for label in self._list_labels():
             stamp = _get_change_stamp(f"{self._directory}/{label}/{STATUS_FILE}")
             if (entry := known.get(label)) is None or entry[0] != stamp:
@@ -212,7 +214,8 @@ class ServiceCertManager:
     def _load_if_changed(self, label: str) -> renewer.ServiceRenewer | None:
         """Return a service, reading its file if that has changed. None if it cannot be read."""
         file = f"{self._directory}/{label}.json"
-        stamp, known = _get_change_stamp(file), self._services.get(label)
+        stamp = _get_change_stamp(file)
+        known = self._services.get(label)
         if known is not None and known[0] == stamp:
             return known[1]
         service = None

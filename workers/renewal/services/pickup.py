@@ -49,8 +49,11 @@ class Pickup(Supplier):
         grace_s: int,
     ) -> None:
         assert isinstance(deployer.store, KeylessStore)
-        self._source, self._deployer, self._store = source, deployer, deployer.store
-        self._hooks, self._grace_s = hooks, grace_s
+        self._source = source
+        self._deployer = deployer
+        self._store = deployer.store
+        self._hooks = hooks
+        self._grace_s = grace_s
         self.source_fault_at = status.source_fault_at
         self._stall: _Stall | None = None
         self._takes_source = command.takes_source
@@ -105,7 +108,8 @@ class Pickup(Supplier):
         """Until a refusal counts, an earlier fault stays, so that its alert does not end."""
         now = wall_clock_s()
         if not result.step:
-            self.source_fault_at, self._fault = 0, None
+            self.source_fault_at = 0
+            self._fault = None
             return
         latest = now if is_awaited else now + self._grace_s
         self.source_fault_at = min(self.source_fault_at or latest, latest)
@@ -116,7 +120,8 @@ class Pickup(Supplier):
         self, versions: list[LiveCertificate], request: Request
     ) -> LiveCertificate | None:
         """Return a stored certificate to deploy again. `cert renew` leaves a good one alone."""
-        live, now = self._store.load_live_certificate(), wall_clock_s()
+        live = self._store.load_live_certificate()
+        now = wall_clock_s()
         newest = versions[-1] if versions and versions[-1].not_after > now else live
         if request is Request.ADD:
             return newest

@@ -44,7 +44,8 @@ RENEWAL_PAUSE_S = 30
 """The least time between renewals, in case a new certificate is already due."""
 TRUST_CHECK_MS = 3_600_000
 """A fallback. A change of the node's CA or CRL file is noticed at once."""
-APPROVAL_POLL_MS, APPROVAL_FAST_POLLS = 2_000, 300
+APPROVAL_POLL_MS = 2_000
+APPROVAL_FAST_POLLS = 300
 """While names await approval, ask this often this many times, and then at `backoff_min`."""
 OLD_CRL = "it lacks the current CRL, so it may admit revoked clients"
 NO_CRL = "it may admit revoked clients, because it gets no CRL until it has a new certificate"
@@ -62,7 +63,10 @@ class ServiceRenewer:
     def __init__(self, node: NodeContext, directory: Path, label: str, saved: SavedService) -> None:
         config, request = saved
         self._command = request
-        self._node, self._directory, self._label, self._config = node, directory, label, config
+        self._node = node
+        self._directory = directory
+        self._label = label
+        self._config = config
         self._policy = node.settings.renewal
         self._config_file = directory / f"{label}.json"
         self._crl_file = node.paths.trust / CRL_FILE
@@ -86,7 +90,9 @@ class ServiceRenewer:
         self._misses_revocations = False
         self._approval_polls = 0
         self._copies_stamp = self._status.copies_stamp
-        self._renewal, self._trust, self._check = RecurringTask(), RecurringTask(), RecurringTask()
+        self._renewal = RecurringTask()
+        self._trust = RecurringTask()
+        self._check = RecurringTask()
         self._node_stats: tuple[str, ...] = ()
         self._renew_at = self.handled_ms = 0
         self._fraction = 0.0
@@ -173,11 +179,13 @@ class ServiceRenewer:
 
     def _wake_tasks(self, trust_stats: tuple[str, ...], fraction: float) -> None:
         if fraction != self._fraction:
-            self._fraction, self._renewal.due_ms = fraction, 0
+            self._fraction = fraction
+            self._renewal.due_ms = 0
         if self._renew_at and wall_clock_s() >= self._renew_at:
             self._renewal.due_ms = self._renew_at = 0
         if trust_stats != self._node_stats:
-            self._node_stats, self._trust.due_ms = trust_stats, 0
+            self._node_stats = trust_stats
+            self._trust.due_ms = 0
             is_retrying = self._state.health.needs_retry and not self._state.progress.strikes
             if not self._renewal.failures and not is_retrying:
                 self._renewal.due_ms = 0  # the new CRL may list this service
@@ -193,7 +201,8 @@ class ServiceRenewer:
 
     def _check_deployment(self) -> None:
         """Check the units, ports and copies, and deploy the live certificate again if needed."""
-        deployer, before = self._deployer, self._deployer.state_file.read()
+        deployer = self._deployer
+        before = self._deployer.state_file.read()
         with self._check.record_errors(self._label, "copy"):
             deployer.check_ports()
             state = deployer.state_file.read()
@@ -206,11 +215,13 @@ class ServiceRenewer:
                 self._renewal.due_ms = 0
             may_start = state.progress.phase == "done" and not machine.has_given_up(state)
             if may_start and (crash := self._hooks.recover_crashed_units()):
-                self._check.step, self._check.error = "reload", crash
+                self._check.step = "reload"
+                self._check.error = crash
             if not record.serial:
                 return
             if stopped := helper_client.describe_if_stopped(self._config.helper):
-                self._check.step, self._check.error = "copy", stopped
+                self._check.step = "copy"
+                self._check.error = stopped
                 return
             if self._stamp_copies() == self._copies_stamp:
                 return
@@ -234,10 +245,12 @@ class ServiceRenewer:
         """Run `_renew`, record its error, and schedule the next attempt."""
         before = self._deployer.state_file.read()
         self._renew_at = 0
-        request, self._pending = self._pending, Request.NONE
+        request = self._pending
+        self._pending = Request.NONE
         with self._renewal.record_errors(self._label, "issue"):
             self._renew(issue, request)
-        live, state = self._deployer.store.load_live_certificate(), self._deployer.state_file.read()
+        live = self._deployer.store.load_live_certificate()
+        state = self._deployer.state_file.read()
         if state != before:
             self._copies_stamp = self._stamp_copies()
         if self._supplier.awaits_approval():
@@ -350,13 +363,15 @@ class ServiceRenewer:
             machine.has_given_up(self._state),
             self._supplier.source_fault_at,
         )
-        before, report = self._status, status.report
+        before = self._status
+        report = status.report
         if (status == before and self.unsaved_report is None) or not self._is_configured():
             return False
         has_failed = any(not fault.is_down for fault in faults) and not status.awaits_approval
         if has_failed and report.detail != before.report.detail:
             log(EventName.CERTIFICATE_RENEWAL_FAILED, host=self._label, detail=report.detail)
-        self._status, self.unsaved_report = status, report
+        self._status = status
+        self.unsaved_report = report
         with contextlib.suppress(OSError):
             reports.save(self._directory, status)
             self.unsaved_report = None

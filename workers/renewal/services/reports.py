@@ -90,7 +90,8 @@ def build(
         report = replace(report, state="failed")
     if not faults:
         return replace(report, verdict=report.state)
-    first, detail = faults[0], "; ".join(f.text for f in faults)[: outcomes.DETAIL_LENGTH_MAX]
+    first = faults[0]
+    detail = "; ".join(f.text for f in faults)[: outcomes.DETAIL_LENGTH_MAX]
     return replace(
         report,
         verdict=first.state,

@@ -23,7 +23,8 @@ from workers.renewal.services import site_verdict
 from workers.renewal.services.site_scheduler import SiteScheduler
 from workers.shared.loop import WorkerContext
 
-INTERVAL_MS, POLL_MS = 40_000, 1_000
+INTERVAL_MS = 40_000
+POLL_MS = 1_000
 REPORT_AGE_S_MAX = 60
 """A pass that has waited longer for the worker, as behind a slow hook, is not reported."""
 

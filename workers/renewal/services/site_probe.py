@@ -52,7 +52,9 @@ class SiteProber:
     """Runs one round of tests, and then deletes the test certificates."""
 
     def __init__(self, paths: Paths, primary: NodeEndpoint, canceled: threading.Event) -> None:
-        self._paths, self._primary, self._canceled = paths, primary, canceled
+        self._paths = paths
+        self._primary = primary
+        self._canceled = canceled
         self._directory = tempfile.TemporaryDirectory(dir=paths.run)
         self._clients: ProbeCertificates | None = None
         self._fetched_ms = self._connections = 0

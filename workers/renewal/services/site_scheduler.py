@@ -45,7 +45,9 @@ class _Run(threading.Thread):
 
     def __init__(self, paths: Paths, primary: NodeEndpoint, plans: Sequence[SiteTestPlan]) -> None:
         super().__init__(daemon=True)
-        self._paths, self._primary, self._plans = paths, primary, plans
+        self._paths = paths
+        self._primary = primary
+        self._plans = plans
         self.results: dict[str, Observation] = {}
         self.canceled = threading.Event()
 
@@ -72,7 +74,8 @@ class SiteScheduler:
         interval_ms: int,
         config: ServiceDescription | None = None,
     ) -> None:
-        self._paths, self._config = paths, config
+        self._paths = paths
+        self._config = config
         self._file = directory / SITES_FILE
         self._interval_ms = max(interval_ms, config.probe_interval_ms if config else 0)
         self._timers: dict[str, _Timer] = {}

@@ -25,7 +25,9 @@ class SiteTracker:
     """Tells the scheduler which sites a service has, and what has happened to them."""
 
     def __init__(self, node: NodeContext, config: ServiceDescription, hooks: ServiceHooks) -> None:
-        self._node, self._config, self._hooks = node, config, hooks
+        self._node = node
+        self._config = config
+        self._hooks = hooks
         directory = node.paths.certificates / SERVICES_DIR / config.label
         self._scheduler = SiteScheduler(node.paths, directory, ROUTINE_MS, config)
         stored = read_sites(directory)

@@ -13,7 +13,9 @@ from msgspec.structs import replace
 from broker.common.deploy.sites import FAILURES, Result, Site
 from broker.wire.revocation_checks import VERDICT_HEADER
 
-REFUSED, SILENT, UNREACHABLE = "refused", "silent", "unreached"
+REFUSED = "refused"
+SILENT = "silent"
+UNREACHABLE = "unreached"
 """The server closed the connection, sent nothing, or did not get as far as the certificate."""
 STATUS_LENGTH = len("HTTP/1.1 200")
 _READS_CRL = ("enforced", "outdated")

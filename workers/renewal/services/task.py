@@ -27,25 +27,27 @@ class RecurringTask(msgspec.Struct):
     hint: str = ""
 
     def succeed(self, next_in_ms: int) -> None:
-        self.due_ms, self.failures = boottime_ms() + next_in_ms, 0
+        self.due_ms = boottime_ms() + next_in_ms
+        self.failures = 0
 
     def back_off(self, policy: RenewalSettings, left_s: int = 0) -> None:
         """Schedule a retry, sooner if the certificate has only `left_s` to go."""
         delay_ms = compute_backoff_ms(self.failures, policy.backoff_min.ms, policy.backoff_max.ms)
         if left_s > 0:
             delay_ms = min(delay_ms, max(policy.backoff_min.ms, left_s * 1000 // 4))
-        self.due_ms, self.failures = boottime_ms() + delay_ms, self.failures + 1
+        self.due_ms = boottime_ms() + delay_ms
+        self.failures = self.failures + 1
 
     @contextlib.contextmanager
     def record_errors(self, label: str, step: DeploymentStep) -> Iterator[None]:
-        self.step, self.error, self.hint = step, "", ""
+        self.step = step
+        self.error = ""
+        self.hint = ""
         try:
             yield
         except errors.MeshError as error:
-            self.error, self.hint = (
-                format_error_with_hint(error),
-                error.hint[: outcomes.DETAIL_LENGTH_MAX],
-            )
+            self.error = format_error_with_hint(error)
+            self.hint = error.hint[: outcomes.DETAIL_LENGTH_MAX]
         except OSError as error:
             failure = errors.StorageError(f"cannot write to local storage: {error}")
             self.error = format_error_with_hint(failure)

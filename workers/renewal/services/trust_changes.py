@@ -71,11 +71,13 @@ def needs_reload(
 @functools.lru_cache(maxsize=1)
 def _summarize_crls(pem: bytes) -> tuple[str, int, int]:
     unreadable = hashlib.sha256(pem).hexdigest(), 0, 0
-    digest, periods = hashlib.sha256(), []
+    digest = hashlib.sha256()
+    periods = []
     try:
         for block in pem.split(_PEM_FOOTER)[:-1]:
             crl = x509.load_pem_x509_crl(block + _PEM_FOOTER + b"\n")
-            start, end = crl.last_update_utc, crl.next_update_utc
+            start = crl.last_update_utc
+            end = crl.next_update_utc
             # Each CRL revokes new test certificates, which alone are dated at its thisUpdate.
             serials = sorted(e.serial_number for e in crl if e.revocation_date_utc != start)
             digest.update(crl.issuer.public_bytes() + str(serials).encode())

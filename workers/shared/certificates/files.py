@@ -29,7 +29,8 @@ def build_certificate_pem_files(
         chain: The issuing certificate, followed by any cross-signed certificates.
         roots: The trusted roots, starting with the leaf's own.
     """
-    cert, issuing = _to_pem(leaf), _to_pem(chain[0])
+    cert = _to_pem(leaf)
+    issuing = _to_pem(chain[0])
     fullchain = cert + b"".join(map(_to_pem, chain))
     files = {
         "cert.pem": cert,

@@ -202,7 +202,8 @@ class CertificateStore:
     def reactivate_rolled_back_version(self, version: str) -> versions.LiveCertificate:
         """Make a rolled-back version live again. Raises the same errors as `rollback`."""
         with self._lock_directory():
-            certificate, live = self._require_usable_version(version), self.load_live_certificate()
+            certificate = self._require_usable_version(version)
+            live = self.load_live_certificate()
             if live is not None and parse_version_number(live.version) > parse_version_number(
                 version
             ):

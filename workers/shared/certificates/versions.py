@@ -94,7 +94,8 @@ class CertificateVersionCache:
     """
 
     def __init__(self, host: str, *, has_keys: bool = True) -> None:
-        self._host, self._has_keys = host, has_keys
+        self._host = host
+        self._has_keys = has_keys
         self._entries: dict[str, tuple[object, LiveCertificate]] = {}
 
     def read(self, directory: Path) -> LiveCertificate | None:

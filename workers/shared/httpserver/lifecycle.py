@@ -82,7 +82,8 @@ class Backoff:
 
     def next_delay_s(self) -> float:
         """Return the next delay in seconds, and double it for the following failure."""
-        wait_s, self._next_s = self._next_s, min(self._next_s * 2, BACKOFF_S_MAX)
+        wait_s = self._next_s
+        self._next_s = min(self._next_s * 2, BACKOFF_S_MAX)
         return wait_s
 
     def reset(self) -> None:

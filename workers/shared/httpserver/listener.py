@@ -76,9 +76,11 @@ def adopt_tcp_listener(descriptor: int, address: str) -> socket.socket | None:
 
 def explain_listen_error(address: str, error: OSError, setting: str) -> UnavailableError:
     """Say why `address`, which comes from the named setting or option, cannot be opened."""
-    reason, remedy = error.strerror or str(error), "stop the program that uses this port"
+    reason = error.strerror or str(error)
+    remedy = "stop the program that uses this port"
     if error.errno == errno.EADDRNOTAVAIL:
-        reason, remedy = "this machine does not have that address", "add the address"
+        reason = "this machine does not have that address"
+        remedy = "add the address"
     return UnavailableError(
         f"cannot listen on {address}: {reason}", hint=f"{remedy}, or change {setting}"
     )

@@ -137,7 +137,8 @@ class HTTPServer:
         self._empty = asyncio.Event()
         self._empty.set()
         self._handshakes: set[asyncio.Task[None]] = set()
-        self._throttled_log, self._handshake_log = RejectionLogThrottle(), RejectionLogThrottle()
+        self._throttled_log = RejectionLogThrottle()
+        self._handshake_log = RejectionLogThrottle()
         self._accept_error_log = PerKeyIntervalThrottle(1)
         self._resume: asyncio.TimerHandle | None = None
 
@@ -259,7 +260,8 @@ class HTTPServer:
         authenticated = self._authenticated.count_connections_in_group(group)
         if not self._quota.is_below_quota(group, authenticated):
             return "too many connections"
-        now_ms, limits = boottime_ms(), self.limits
+        now_ms = boottime_ms()
+        limits = self.limits
         if self._connection_rate.take_token_or_get_wait_ms(
             group, now_ms, limits.arrivals_burst, limits.arrivals_every_ms
         ):
@@ -310,7 +312,8 @@ class HTTPServer:
             raise
         except (OSError, ssl.CertificateError) as error:
             self._release_connection_slot(slot)
-            group, reason = slot.group, _get_handshake_error_name(error)
+            group = slot.group
+            reason = _get_handshake_error_name(error)
             self._meter.count_handshake_failure(reason)
             # Resets are counted but not logged. Most are port checks, such as by `certmesh up`.
             if not isinstance(error, ConnectionResetError):
@@ -339,7 +342,8 @@ class HTTPServer:
                 request would otherwise need its own error response.
         """
         group = get_rate_limit_key_for_address(origin)
-        burst, every_ms = self.limits.requests_burst, self.limits.requests_every_ms
+        burst = self.limits.requests_burst
+        every_ms = self.limits.requests_every_ms
         wait_ms = self._request_rate.take_token_or_get_wait_ms(
             group, boottime_ms(), burst, every_ms
         )

@@ -22,7 +22,8 @@ class CACertificateAndCRLCache:
         if not trust.left_out:
             self._large = None
             return trust
-        cached, cache_key = self._large, (trust.issuing, trust.crl_number)
+        cached = self._large
+        cache_key = (trust.issuing, trust.crl_number)
         if cached is None or (cached.issuing, cached.crl_number) != cache_key:
             assembler = CRLAssembler(trust)
             while (request := assembler.next_chunk_request) is not None:

@@ -61,7 +61,8 @@ class _Socket(ssl.SSLSocket):
         if is_revoked and leaf.serial_number > COUNTED_SERIAL_MAX:
             message = "this mesh has revoked the certificate"
             error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, message)
-            error.verify_code, error.verify_message = X509_V_ERR_CERT_REVOKED, message
+            error.verify_code = X509_V_ERR_CERT_REVOKED
+            error.verify_message = message
             raise error
 
 

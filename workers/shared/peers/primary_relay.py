@@ -58,7 +58,8 @@ class PrimaryRelay:
         """
         if len(self._waiting) >= CONCURRENT_CALLS_MAX:
             raise UnavailableError("too many requests are waiting for the primary")
-        session, call_id = self._acquire_session(), next(self._numbers)
+        session = self._acquire_session()
+        call_id = next(self._numbers)
         future: asyncio.Future[A] = asyncio.get_running_loop().create_future()
         self._waiting[call_id] = (session, future)
         method = "GET" if body is None else "POST"

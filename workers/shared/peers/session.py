@@ -180,7 +180,8 @@ class ClientCredentials:
             except OSError:
                 link = ""
             if self._context is None or not link or link != self._live_version:
-                self._context, self._live_version = self._build_client_tls_context(), link
+                self._context = self._build_client_tls_context()
+                self._live_version = link
             return (
                 f"{self._live_version} {get_crl_file_inode_and_mtime(self.crl_file)}",
                 self._context,

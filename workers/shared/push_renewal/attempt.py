@@ -97,7 +97,9 @@ class RenewalAttempt(msgspec.Struct):
         """Advance the state with the member's response or error."""
         match answer:
             case RekeyCSRReply():
-                self.csr, self.proof, self.step = answer.csr, answer.proof, "sign"
+                self.csr = answer.csr
+                self.proof = answer.proof
+                self.step = "sign"
             case CertificateInstallReply() if (
                 self.issued is not None and answer.serial != self.issued.serial
             ):
@@ -125,8 +127,10 @@ class RenewalAttempt(msgspec.Struct):
                 DeadlineError("the broker responded too slowly to confirm the lease"), now_ms
             )
             return
-        self.issued, self.step = issued, "install"
-        self.retry_at_ms, self.failing_since_ms = 0, None
+        self.issued = issued
+        self.step = "install"
+        self.retry_at_ms = 0
+        self.failing_since_ms = None
 
     def mark_result_accepted_by_broker(self) -> None:
         """Finish the attempt after the broker has accepted its result."""
@@ -151,5 +155,7 @@ class RenewalAttempt(msgspec.Struct):
             self._set_result_to_report(WorkFailed(format_error_with_hint(error)))
 
     def _set_result_to_report(self, result: InstallResult | WorkFailed) -> None:
-        self.result, self.step = result, "tell"
-        self.retry_at_ms, self.failing_since_ms = 0, None
+        self.result = result
+        self.step = "tell"
+        self.retry_at_ms = 0
+        self.failing_since_ms = None

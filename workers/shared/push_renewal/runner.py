@@ -90,7 +90,8 @@ class PushRenewalRunner:
             first: A newly granted `RenewMember` lease.
             stats: Counts the results that the broker accepts.
         """
-        self._stats, self._next_lease_ms = stats, Millis(0)
+        self._stats = stats
+        self._next_lease_ms = Millis(0)
         try:
             self._start_renewal_attempt(first)
             while not self._ctx.stopping():
@@ -233,7 +234,8 @@ class PushRenewalRunner:
         attempt.on_broker_error(error, boottime_ms())
         if attempt.step == "over":
             # Another worker has the lease, or it will expire. Either way the renewal is retried.
-            host, detail = attempt.item.host, error.detail
+            host = attempt.item.host
+            detail = error.detail
             log(EventName.CERTIFICATE_RENEWAL_SKIPPED, host=host, detail=detail)
 
     def _get_ms_until_next_timer(self) -> int:
@@ -244,7 +246,8 @@ class PushRenewalRunner:
             timers.append(attempt.extend_at_ms)
             if attempt.is_current_step_a_broker_request:
                 timers.append(Millis(attempt.retry_at_ms))
-        deadline_ms, lease_ms = self._calls.get_earliest_deadline_ms(), self._next_lease_ms
+        deadline_ms = self._calls.get_earliest_deadline_ms()
+        lease_ms = self._next_lease_ms
         if deadline_ms is not None:
             timers.append(deadline_ms)
         if lease_ms is not None and len(self._attempts) < self._policy.in_flight:

@@ -145,14 +145,17 @@ def _fill_malloc_gaps() -> None:
     if platform.libc_ver()[0] != "glibc":
         return
     libc = ctypes.CDLL(None)
-    libc.malloc.argtypes, libc.malloc.restype = [ctypes.c_size_t], ctypes.c_size_t
-    libc.sbrk.argtypes, libc.sbrk.restype = [ctypes.c_ssize_t], ctypes.c_size_t
+    libc.malloc.argtypes = [ctypes.c_size_t]
+    libc.malloc.restype = ctypes.c_size_t
+    libc.sbrk.argtypes = [ctypes.c_ssize_t]
+    libc.sbrk.restype = ctypes.c_size_t
     libc.free.argtypes = libc.malloc_trim.argtypes = [ctypes.c_size_t]
     libc.malloc_trim(0)
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
     if len(fields) <= _START_BRK_FIELD:  # under qemu-user
         return
-    start, end = int(fields[_START_BRK_FIELD]), libc.sbrk(0) - 8192
+    start = int(fields[_START_BRK_FIELD])
+    end = libc.sbrk(0) - 8192
     for size in _CHUNK_SIZES:
         for _ in range(_ALLOCATIONS_PER_SIZE_MAX):
             address = libc.malloc(size)

@@ -8,7 +8,8 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-_ARG_START, _ARG_END = 48, 49
+_ARG_START = 48
+_ARG_END = 49
 """Fields of /proc/PID/stat, counted from 1; see proc_pid_stat(5)."""
 _AFTER_NAME = 3
 

@@ -30,7 +30,8 @@ class PreloadingServerOptions(ServerOptions):  # type: ignore[misc]  # superviso
 
     def __init__(self, preloaded: PreloadedPrograms, sharing: HeapSharing) -> None:
         super().__init__()
-        self._preloaded, self._interface = preloaded, RPCInterface(sharing)
+        self._preloaded = preloaded
+        self._interface = RPCInterface(sharing)
         self._has_forked = self._is_preload_current = False
         self._has_socket = activation.has_socket()
 

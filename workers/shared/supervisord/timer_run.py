@@ -43,8 +43,12 @@ from broker.wire.roster import GetHeartbeatPlan, HeartbeatPlan
 from broker.wire.signed_statements import SignedStatementGossip
 from workers.shared.supervisord.child import run_in_process
 
-BROKER, RENEWAL, HEARTBEAT = "broker", "workers.renewal", "workers.heartbeat"
-ROSTER_SYNC, FAILOVER, NOTIFY = "workers.roster_sync", "workers.failover", "workers.notify"
+BROKER = "broker"
+RENEWAL = "workers.renewal"
+HEARTBEAT = "workers.heartbeat"
+ROSTER_SYNC = "workers.roster_sync"
+FAILOVER = "workers.failover"
+NOTIFY = "workers.notify"
 CONSOLE = "workers.console"
 SHARED_MODULES = ("workers.shared.peers.session", "workers.renewal.job")
 """Modules that several children would otherwise import lazily, each for itself."""
@@ -92,7 +96,8 @@ class TimerMemberRun:
     """
 
     def __init__(self, settings: Settings, paths: Paths, parameters: timer.SyncParameters) -> None:
-        self._settings, self._paths = settings, paths
+        self._settings = settings
+        self._paths = paths
         self._deadline_ms = boottime_ms() + parameters.timeout_ms
         self._environment = {
             **os.environ,
@@ -207,7 +212,8 @@ class TimerMemberRun:
         own = self._ask_broker(Service.CONSOLE, GetStatus(limit=1), StatusView).own
         if own is None or own.not_before is None or own.renew_at is None:
             return 0
-        issued_at, now = own.not_before + BACKDATE_S, wall_clock_s()
+        issued_at = own.not_before + BACKDATE_S
+        now = wall_clock_s()
         allowed_at = issued_at + self._settings.renewal.attempt_every.s + 1  # truncated seconds
         if own.renew_at > now or not issued_at <= tried_at <= allowed_at:
             return 0
@@ -247,7 +253,8 @@ class TimerMemberRun:
 
     def _run_once(self, module: str) -> str:
         """Run one iteration of a worker. Return why it failed, or ""."""
-        offset, status = os.fstat(self._log).st_size, None
+        offset = os.fstat(self._log).st_size
+        status = None
         while status in {None, Exit.TEMPORARY}:  # TEMPORARY: the broker is still starting
             pid = self._start(module, ONCE)
             while (status := self._wait(pid, CHECK_INTERVAL_MS)) is None:

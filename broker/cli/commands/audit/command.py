@@ -92,7 +92,8 @@ def verify(ctx: CLIContext, *, export: Path | None) -> int:
     if export is not None:
         return _verify_audit_export_file(ctx, export)
     verdict = ctx.create_api_client(VERIFY_TIMEOUT_MS).call(VerifyAudit())
-    is_intact, contradicting = verdict.first_bad is None, verdict.contradicted_by
+    is_intact = verdict.first_bad is None
+    contradicting = verdict.contradicted_by
     if ctx.json:
         ctx.screen.print_json(
             "audit-verify", to_json_value(verdict) | {"ok": is_intact and not contradicting}
@@ -148,14 +149,18 @@ def export_(ctx: CLIContext, *, after: int, output: Path | None) -> None:
 
     The export includes every field needed to verify the hash chain.
     """
-    api, rows, last, head = ctx.create_api_client(VERIFY_TIMEOUT_MS), 0, max(0, after), 0
+    api = ctx.create_api_client(VERIFY_TIMEOUT_MS)
+    rows = 0
+    last = max(0, after)
+    head = 0
     with audit_export.open_export_output(output) as out:
         while True:
             path = f"/v1/audit?after={last}&limit={EXPORT_PAGE_SIZE}&full=1"
             view = api.get(path, AuditView)
             for entry in view.rows:
                 out.write(audit_export.encode_export_line(entry))
-            rows, last = rows + len(view.rows), view.rows[-1].sequence if view.rows else last
+            rows = rows + len(view.rows)
+            last = view.rows[-1].sequence if view.rows else last
             head = head or view.head_sequence  # ignore entries added during the export
             if not view.rows or last >= head:
                 break

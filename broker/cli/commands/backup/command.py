@@ -241,7 +241,8 @@ def restore(ctx: CLIContext, /, **args: Any) -> int:
     changes since the backup before it serves requests. It replaces the old machine, unless it
     finds that still running. To test a backup, use --rehearse.
     """
-    options, file = pop_node_options(args), Path(args["file"])
+    options = pop_node_options(args)
+    file = Path(args["file"])
     if args["rehearse"] and (args["dry_run"] or args["new_passphrase_file"]):
         raise click.UsageError("--rehearse cannot be used with --dry-run or --new-passphrase-file")
     check_not_enrolled(ctx.home)  # before prompting for the secret

@@ -62,7 +62,8 @@ def _get_choice(state: BackupCopies) -> tuple[str, set[str]]:
 
 
 def _print_copies(ctx: CLIContext, state: BackupCopies) -> None:
-    screen, now = ctx.screen, wall_clock_s()
+    screen = ctx.screen
+    now = wall_clock_s()
     screen.line(MODES[state.mode])
     rows = []
     for holder in state.holders:

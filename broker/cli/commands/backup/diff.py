@@ -30,7 +30,8 @@ ALL_MEMBERS_QUERY = MemberQuery(
 
 def compare_backup_with_mesh(ctx: CLIContext, backup: RestoreResult) -> Iterator[DrillCheckResult]:
     """Yield drill steps that compare a backup with the running mesh, stopping at a failure."""
-    membership, hint = load_own_membership(ctx), ctx.format_command("backup create")
+    membership = load_own_membership(ctx)
+    hint = ctx.format_command("backup create")
     if backup.mesh_id != membership.mesh_id:
         detail = (
             f"the backup is from a different mesh ({backup.mesh_name}); this mesh is "

@@ -108,7 +108,8 @@ def _find_newest_backup(ctx: CLIContext) -> Path | None:
 
 
 def _check_backup_age(ctx: CLIContext, file: Path, info: RestoreResult) -> DrillCheckResult:
-    now, every_s = wall_clock_s(), ctx.settings.backup.every.s
+    now = wall_clock_s()
+    every_s = ctx.settings.backup.every.s
     detail = f"{file.name}, created {format_age(info.created_at, now)}"
     if not info.signed:
         return DrillCheckResult("backup", "warn", f"{detail}; unsigned because the CA was locked")

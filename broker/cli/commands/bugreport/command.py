@@ -77,6 +77,8 @@ def _build_archive(doctor: DoctorContext, top_dir: str, now: int) -> bytes:
         ):
             content = redact_secrets(text, secrets).encode()
             entry = tarfile.TarInfo(f"{top_dir}/{name}")
-            entry.size, entry.mtime, entry.mode = len(content), now, 0o600
+            entry.size = len(content)
+            entry.mtime = now
+            entry.mode = 0o600
             archive.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()

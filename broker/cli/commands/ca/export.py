@@ -18,7 +18,8 @@ from broker.wire.enrollment import CACertificatesAndCRLsReply
 from broker.wire.node import GetNode
 
 PUBLIC_MODE = 0o644
-CERTIFICATE_LABEL, CRL_LABEL = "CERTIFICATE", "X509 CRL"
+CERTIFICATE_LABEL = "CERTIFICATE"
+CRL_LABEL = "X509 CRL"
 FORMAT_BY_SUFFIX: dict[str, RootFormat] = {".der": "der", ".mobileconfig": "mobileconfig"}
 
 

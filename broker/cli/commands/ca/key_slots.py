@@ -146,7 +146,8 @@ def add(
 
 
 def _add_slot(ctx: CLIContext, request: AddKeySlot) -> None:
-    kind, peer = request.slot_kind, request.peer
+    kind = request.slot_kind
+    peer = request.peer
     api = ctx.create_api_client(root_key.CHANGE_TIMEOUT_MS)
     added = ctx.unless_done(lambda: api.call(request))
     answer = added or _find_existing_key_slot(api.call(GetCAInfo()), kind, peer)
@@ -224,7 +225,8 @@ def _build_slot_setup_instructions(ctx: CLIContext, answer: KeySlotChangeReply) 
                 f"unlock          {ctx.format_command('ca unlock --code')}",
             ]
         case "systemd":
-            credstore, secret = "/etc/credstore.encrypted", quote(answer.secret_path)
+            credstore = "/etc/credstore.encrypted"
+            secret = quote(answer.secret_path)
             return [
                 "as root:",
                 f"  mkdir -p -m 700 {credstore} &&",

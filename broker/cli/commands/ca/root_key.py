@@ -100,7 +100,8 @@ def share_root_key(
     if decline and (kit_file or backup or passphrase_file):
         raise click.UsageError("--decline cannot be combined with a kit, backup or passphrase")
     api = ctx.create_api_client()
-    view, done = api.call(GetCAInfo()), None
+    view = api.call(GetCAInfo())
+    done = None
     if decline:
         done = ctx.unless_done(lambda: api.call(wire.DeclineRootKey()))
     elif view.root_key_sharing != "shared":

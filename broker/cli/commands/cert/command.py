@@ -44,7 +44,10 @@ CERTIFICATE_ROUTE = "/v1/certificate"
 PEM_FILE_NAMES = ("cert", "key", "chain", "fullchain", "combined")
 RENEW_TIMEOUT_MS = 90_000
 POLL_INTERVAL_MS = 250
-EXIT_DUE, EXIT_NOT_DUE, EXIT_MISSING, EXIT_ERROR = 0, 1, 2, 255
+EXIT_DUE = 0
+EXIT_NOT_DUE = 1
+EXIT_MISSING = 2
+EXIT_ERROR = 255
 """Exit statuses of `needs-renewal`. They match the step CLI, so its systemd units can be reused."""
 
 
@@ -66,7 +69,8 @@ def show(ctx: CLIContext, *, service: str | None) -> int:
     """
     if service is not None:
         return admin.show(ctx, service)
-    view, now = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView), wall_clock_s()
+    view = ctx.create_api_client().get(CERTIFICATE_ROUTE, CertificateView)
+    now = wall_clock_s()
     due = not view.present or (view.renew_at is not None and view.renew_at <= now)
     directory = ctx.paths.certificates / view.host
     view = _fill_in_sans_from_cert_file(view, directory)
@@ -395,7 +399,8 @@ def _read_certificate(source: str) -> certificates.LeafSummary:
 def _find_due_time(ctx: CLIContext, leaf: certificates.LeafSummary) -> int:
     """Return the broker's plan for this certificate, or else an estimate from the policy."""
     policy = (ctx.settings if ctx.settings_file.exists() else Settings()).policy
-    fraction, lifetime_s = policy.renew_at, _read_own_lifetime_s(ctx) or policy.leaf_lifetime.s
+    fraction = policy.renew_at
+    lifetime_s = _read_own_lifetime_s(ctx) or policy.leaf_lifetime.s
     with suppress(errors.MeshError):
         if not ctx.paths.timer.exists():  # asking would start a timer member, which then renews
             api = ctx.create_api_client()

@@ -80,7 +80,8 @@ def list_(
 def _fetch_certificates(
     ctx: CLIContext, state: str, holder: str
 ) -> list[inventory.CertificateListEntry]:
-    api, query = ctx.create_api_client(), {"state": state, "holder": holder, "limit": "500"}
+    api = ctx.create_api_client()
+    query = {"state": state, "holder": holder, "limit": "500"}
     entries: list[inventory.CertificateListEntry] = []
     while True:
         parameters = urlencode({name: value for name, value in query.items() if value})
@@ -95,7 +96,8 @@ def _fetch_holder_states(
     ctx: CLIContext, entries: list[inventory.CertificateListEntry]
 ) -> dict[str, str]:
     """Return, by serial number, what each host, service or device does with its certificate."""
-    api, kinds = ctx.create_api_client(), {one.kind for one in entries if one.state != "revoked"}
+    api = ctx.create_api_client()
+    kinds = {one.kind for one in entries if one.state != "revoked"}
     states = {one.serial: one.served for one in entries}
     with suppress(MeshError):
         if "service" in kinds:
@@ -129,7 +131,8 @@ def _print_certificates(
 ) -> None:
     now = wall_clock_s()
     header = ("REVOKED", "REASON") if with_reasons else ("STATE", "RENEWED BY")
-    rows, states = [], _fetch_holder_states(ctx, entries)
+    rows = []
+    states = _fetch_holder_states(ctx, entries)
     for entry in entries:
         details = (
             _format_state(entry, states.get(entry.serial, "")),
@@ -205,7 +208,8 @@ def revoke(
 
 
 def _print_plan(ctx: CLIContext, serial: str, plan: inventory.CertificateRevocation | None) -> int:
-    subject, payload = f"certificate {serial}", {"serial": serial}
+    subject = f"certificate {serial}"
+    payload = {"serial": serial}
     if plan is not None:
         subject = _describe_revocation(plan)
         payload |= to_json_value(plan)

@@ -133,13 +133,17 @@ def _reject_settings_managed_by_other_commands(
             reason = "only sets the policy of a new mesh"
             command = f"ca policy set {name.removeprefix('policy.')}=VALUE"
         elif name == "node.name":
-            reason, command = "does not rename an enrolled node", "host rename HOST NEW_HOST"
+            reason = "does not rename an enrolled node"
+            command = "host rename HOST NEW_HOST"
         elif name == "node.sans" and value is not None:
-            reason, command = "is read only at enrollment", "host names HOST --add NAME"
+            reason = "is read only at enrollment"
+            command = "host names HOST --add NAME"
         elif name == "broker.database" and bool(value) != bool(ctx.settings.broker.database):
-            reason, command = "does not move the node's data", "ledger migrate --help"
+            reason = "does not move the node's data"
+            command = "ledger migrate --help"
         elif name == "ssh.enabled" and not value and _node_manages_ssh_configuration(ctx):
-            reason, command = "must stay on while sshd uses the revocation lists", "ssh disable"
+            reason = "must stay on while sshd uses the revocation lists"
+            command = "ssh disable"
         else:
             continue
         raise ConflictError(f"{name} {reason}", hint=ctx.format_command(command))

@@ -58,7 +58,8 @@ def show(ctx: CLIContext, *, section: str, origin: bool, trial: tuple[str, ...])
     settings that key holders share (mesh), default. The paths of notification URLs are left out,
     because they may be secrets.
     """
-    file, overrides = ctx.settings_file, parse_setting_options(trial)
+    file = ctx.settings_file
+    overrides = parse_setting_options(trial)
     settings = _load_effective_settings(ctx, overrides)
     if section and section not in settings.__struct_fields__:
         raise click.UsageError(f"unknown section [{section}]")
@@ -101,7 +102,8 @@ def _load_effective_settings(ctx: CLIContext, overrides: SettingValues) -> Setti
 
 def _list_shared_keys(ctx: CLIContext) -> frozenset[str]:
     """Return the keys whose value in effect is the one that the key holders share."""
-    layers, values = load_layers(ctx.settings_file), shared.read_file(ctx.paths.data)
+    layers = load_layers(ctx.settings_file)
+    values = shared.read_file(ctx.paths.data)
     return frozenset(
         key
         for name, feature in shared.FEATURES.items()
@@ -193,7 +195,8 @@ def init_(ctx: CLIContext, *, dry_run: bool) -> None:
     The template lists every setting with its default and description. Use it to change settings
     before running `certmesh init` or `certmesh join`.
     """
-    file, text = ctx.settings_file, settings_file.render_settings_template()
+    file = ctx.settings_file
+    text = settings_file.render_settings_template()
     is_unchanged = (
         file.exists()
         and file.stat().st_size == len(text.encode())

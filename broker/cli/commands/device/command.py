@@ -418,7 +418,8 @@ def _print_guest(
     if ctx.json:
         ctx.screen.print_json(command, to_json_value(view) | fields | {"person": person})
         return
-    entry, now = view.guest, wall_clock_s()
+    entry = view.guest
+    now = wall_clock_s()
     state = _fetch_state_word(ctx, entry, now)
     rows = [
         ("service" if entry.host else "device", entry.label),

@@ -35,7 +35,8 @@ def format_granted_names(names: Sequence[str], domains: Sequence[str]) -> list[s
     return [*names, *(f"subdomains of {domain}" for domain in domains)]
 
 
-SECRET_MODE, PUBLIC_MODE = 0o600, 0o644
+SECRET_MODE = 0o600
+PUBLIC_MODE = 0o644
 CERTIFICATE_EXTENSIONS = (".crt", ".cer", ".cert")
 SUFFIXES: dict[OutputFormat, tuple[str, ...]] = {
     "pem": (".pem",),
@@ -78,7 +79,8 @@ def choose_output_files(
             output, "key" if is_key_file else "pem" if chosen == "split" else chosen
         )
     elif form is None:
-        output, typed = output[: -len(extension)], output[-len(extension) :]
+        typed = output[-len(extension) :]
+        output = output[: -len(extension)]
         suffixes = [typed if suffix in (".crt", ".der") else suffix for suffix in suffixes]
     return chosen, resolve_output_paths(output, label, suffixes)
 

@@ -78,7 +78,8 @@ def revoke(  # noqa: PLR0913 (one parameter for each option)
 def _preview(ctx: CLIContext, request: RevokeGuest, *, force: bool) -> int:
     is_done = False
     if force:
-        state, text = "unknown", f"would revoke {_describe_lost(request)}"
+        state = "unknown"
+        text = f"would revoke {_describe_lost(request)}"
         ctx.screen.print_note("a dry run does not check whether the CA can have lost this name")
     else:
         view = ctx.create_api_client().call(GetGuest(request.label))
@@ -149,7 +150,9 @@ def _revoke_lost(ctx: CLIContext, request: RevokeGuest) -> bool:
 
 def _revoke_known(ctx: CLIContext, request: RevokeGuest) -> bool:
     view = ctx.create_api_client().call(GetGuest(request.label))  # fail before prompting
-    label, serial, account = request.label, request.serial, request.account
+    label = request.label
+    serial = request.serial
+    account = request.account
     target = _describe_known(request, view)
     if account and not any(client.account_id for client in view.clients):
         # An older release would ignore the account and revoke the whole guest.

@@ -239,7 +239,8 @@ def _summarize_primary_loss_drill(
     counts = check_output.format_problem_counts(failures, warnings)
     if status is Exit.FAILED or forecast is None:
         return f"this mesh would not survive the loss of its primary: {counts}"
-    successor, takeover_ms = forecast.successor_standby, forecast.takeover_ms
+    successor = forecast.successor_standby
+    takeover_ms = forecast.takeover_ms
     assert successor is not None
     assert takeover_ms is not None
     prefix = f"this mesh would survive the loss of its primary: {successor.host} takes over within"

@@ -94,7 +94,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
         if sharing == "shared":
             return DrillCheckResult("root key", "ok", detail)
         is_settled = host and sharing != "undecided"
-        detail, hint = f"{detail}, and {root_key.NEED}", root_key.advise(host, sharing)
+        detail = f"{detail}, and {root_key.NEED}"
+        hint = root_key.advise(host, sharing)
         return DrillCheckResult("root key", "skip" if is_settled else "warn", detail, hint)
 
     def _iter_standby_readiness_results(self) -> Iterator[DrillCheckResult]:
@@ -160,7 +161,8 @@ class FailoverForecast(msgspec.Struct, frozen=True):
 
     def _build_takeover_time_result(self) -> DrillCheckResult:
         """Return the drill result that says how long a failover would take at most."""
-        takeover_ms, successor = self.takeover_ms, self.successor_standby
+        takeover_ms = self.takeover_ms
+        successor = self.successor_standby
         if successor is None or self.database_loss:
             return DrillCheckResult("takeover time", "skip", "no standby can take over")
         if takeover_ms is None:

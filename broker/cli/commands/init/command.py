@@ -351,7 +351,9 @@ def _choose_profile(options: dict[str, Any], *, is_guided: bool) -> ProfileDefau
 
 def _load_external_root(ctx: CLIContext, options: dict[str, Any]) -> ExternalRoot:
     """Load the external root that will cross-sign the CA. The result is empty without --root."""
-    root, key, request = options["root"], options["root_key"], options["request"]
+    root = options["root"]
+    key = options["root_key"]
+    request = options["request"]
     validate_external_root_options(root=root, key=key, request=request)
     if not root:
         return ExternalRoot(())

@@ -39,7 +39,8 @@ class NewMesh(msgspec.Struct, frozen=True):
         if ctx.json:
             self._print_json(ctx)
             return
-        screen, created = ctx.screen, self.created
+        screen = ctx.screen
+        created = self.created
         screen.report_all(created.problems)
         screen.line(f'mesh "{created.name}" created; this host is {created.host}')
         screen.line()

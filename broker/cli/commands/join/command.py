@@ -232,7 +232,8 @@ def _find_membership_for_reusable_invite(
     """
     if not ctx.settings_file.exists() or not ctx.paths.membership.exists():
         return None
-    current, name = load_own_membership(ctx), _get_own_name(node)
+    current = load_own_membership(ctx)
+    name = _get_own_name(node)
     if current.mesh_id != ticket.mesh:
         return None
     if name in {current.host, ctx.settings.node.name}:  # they differ after `host rename`
@@ -259,7 +260,8 @@ def _find_existing_membership(
     Raises:
         InviteUsedError: This host was removed, and the invite is the one that it first joined with.
     """
-    invite_args, pin = options["invite"], options["pin"]
+    invite_args = options["invite"]
+    pin = options["pin"]
     if not (invite_args or pin) or invite_args == (user_input.STDIN,):
         return None
     ticket = (

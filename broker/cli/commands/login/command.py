@@ -281,7 +281,8 @@ def block(
     used it is blocked. Exits with status 8 if an online SSH server does not enforce the block yet.
     Run the command again to check.
     """
-    api, request = ctx.create_api_client(), wire.BlockPerson(person, reason, force)
+    api = ctx.create_api_client()
+    request = wire.BlockPerson(person, reason, force)
     check = replace(request, dry_run=True)
     plan = api.call(check)
     if dry_run:

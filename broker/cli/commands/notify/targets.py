@@ -184,7 +184,8 @@ def _share_target(
     ctx: CLIContext, target: NotifyTarget, values: shared.Values, files: Mapping[Path, bytes | None]
 ) -> shared_settings.SharedSettingsChange | None:
     """Set the target for all key holders. Return None if only this node can have it."""
-    feature, keys = shared.FEATURES[target.kind], OPTION_KEYS[target.kind]
+    feature = shared.FEATURES[target.kind]
+    keys = OPTION_KEYS[target.kind]
     if ctx.settings.notify.allow_http and "allow_http" in keys and target.url.startswith("http:"):
         values = values | {
             f"notify.{keys['allow_http']}": True
@@ -202,7 +203,8 @@ def _share_target(
             ctx, [change], dict.fromkeys(values), hint=shared_settings.LOCAL_HINT
         )
     except CALockedError:
-        unlock, share = ctx.format_command("ca unlock"), ctx.format_command("config share")
+        unlock = ctx.format_command("ca unlock")
+        share = ctx.format_command("config share")
         ctx.screen.warn(
             ProblemCode.NOTIFY_NOT_SHARED,
             f"the CA is locked, so only this host gets the target: {unlock}; {share}",
@@ -244,7 +246,8 @@ def _build_target(
 
 def _get_options_to_keep(ctx: CLIContext, kind: str, url: str) -> dict[str, Any]:
     """Return how the current target's server is reached, if `url` is on the same server."""
-    notify, keys = ctx.settings.notify, OPTION_KEYS[kind]
+    notify = ctx.settings.notify
+    keys = OPTION_KEYS[kind]
     if redact_url(getattr(notify, kind)) != redact_url(url):
         return {}
     return {name: getattr(notify, keys[name]) for name in keys.keys() & {"ca_file", "allow_http"}}

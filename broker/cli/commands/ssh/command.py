@@ -74,7 +74,8 @@ def sign(
         label, key.line, inputs.parse_names(roles, "role"), lifetime.s, person=owner
     )
     answer = ctx.create_api_client().call(request)
-    line, file = f"{answer.certificate} {label}", ""
+    line = f"{answer.certificate} {label}"
+    file = ""
     if key_file != "-":
         stem = re.sub(r"(?i)(\.pub)?(\.txt)?$", "", key_file, count=1)
         file = str(user_files.expand_user_path(f"{stem}-cert.pub"))
@@ -102,7 +103,9 @@ def sign(
 def list_(ctx: CLIContext) -> int:
     """List the certificates of hosts and users."""
     removal.warn_if_outdated(ctx)
-    api, entries, after = ctx.create_api_client(), list[wire.SSHCertificateEntry](), 0
+    api = ctx.create_api_client()
+    entries = list[wire.SSHCertificateEntry]()
+    after = 0
     while True:
         page = api.get(f"/v1/ssh/certificates?after={after}", wire.SSHCertificatesView)
         entries += page.certificates
@@ -165,7 +168,8 @@ def export(ctx: CLIContext, *, what: str, output: str, ports: tuple[int, ...]) -
     if ports and what != "known-hosts":
         raise click.UsageError("--port applies only to known-hosts")
     view = ctx.create_api_client().call(wire.GetSSHTrust())
-    trust, is_krl = view.trust, what.endswith("krl")
+    trust = view.trust
+    is_krl = what.endswith("krl")
     if not view.pin:
         raise UnavailableError("this host has no trust bundle yet", hint="certmesh status")
     if not is_krl and not trust.anchors.authorities:

@@ -169,7 +169,8 @@ def report_omissions(ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: s
 def _print_revocation(
     ctx: CLIContext, answer: wire.SSHRevocationAnswer, label: str, *, host: bool
 ) -> None:
-    screen, verb = ctx.screen, "already revoked" if answer.already else "revoked"
+    screen = ctx.screen
+    verb = "already revoked" if answer.already else "revoked"
     if answer.blocked:
         undo = ctx.format_command(f"login unblock {answer.blocked}")
         screen.line(f"blocked {answer.blocked} from signing in, until: {undo}")

@@ -26,11 +26,13 @@ def print_details(ctx: CLIContext, view: StatusView) -> None:
 
 
 def _build_status_summary_rows(view: StatusView, silent_s: int) -> list[tuple[str, str]]:
-    node, mesh = view.node, view.node.mesh
+    node = view.node
+    mesh = view.node.mesh
     assert mesh is not None
     if node.put_out:
         # A revoked node's ledger is stale, so it cannot tell which node is the primary now.
-        state, term = describe_rejection(node.put_out_reason), _format_election_term(view)
+        state = describe_rejection(node.put_out_reason)
+        term = _format_election_term(view)
         return [
             (f"mesh {mesh.name}", f"this host is {state}; showing the last known state ({term})"),
             ("this host", f"{node.host}  (was {node.role})   {describe_own_certificate(view)}"),
@@ -112,14 +114,13 @@ def _describe_ca_outage_tolerance(view: StatusView) -> str:
         return f"none: this host is {describe_rejection(view.node.put_out_reason)}"
     if view.survives_until is None:
         return "unknown until hosts have certificates"
-    many, budget, first = (
-        view.member_count > 1,
-        _describe_outage_budget_status(view.outage),
-        _get_first_expiring_cert_or_crl(view),
-    )
+    many = view.member_count > 1
+    budget = _describe_outage_budget_status(view.outage)
+    first = _get_first_expiring_cert_or_crl(view)
     whose = "a host's" if many else "this host's"
     if deployment := name_first_expiring_deployment(view):
-        whose, first = "the", f"certificate of {deployment}"
+        whose = "the"
+        first = f"certificate of {deployment}"
     if view.survives_until <= view.now:
         expired = f"{whose} {first}"
         return f"{expired} has expired" + (f" ({budget})" if budget else "")

@@ -27,7 +27,8 @@ MARGIN = 10
 
 
 def print_status(ctx: CLIContext, view: StatusView, problems: Sequence[HealthProblem]) -> None:
-    screen, mesh = ctx.screen, view.node.mesh
+    screen = ctx.screen
+    mesh = view.node.mesh
     if mesh is None:
         screen.line(f"this host ({view.node.host}) is not part of a mesh")
         screen.line("next  certmesh init NAME  or  certmesh join INVITE")
@@ -101,7 +102,8 @@ def _fetch_deployments(ctx: CLIContext, view: StatusView) -> tuple[list[Deployme
     entries: list[Deployment] = []
     if view.member_count <= 1 or view.node.put_out:
         return entries, ""  # the status has this host's own
-    api, after = ctx.create_api_client(), ""
+    api = ctx.create_api_client()
+    after = ""
     last_host = max((member.host for member in view.members), default="")
     while after < last_host:
         try:
@@ -232,7 +234,8 @@ def _print_problems(ctx: CLIContext, view: StatusView, problems: Sequence[Health
 
 def _print_survival(ctx: CLIContext, view: StatusView, *, is_healthy: bool) -> None:
     screen = ctx.screen
-    outlook, until = survival.describe(view), view.survives_until
+    outlook = survival.describe(view)
+    until = view.survives_until
     # A member never learns the state of the standbys, so that is no news there.
     is_news = outlook.is_known or view.node.role != "member"
     is_copy_enough = is_healthy and outlook.relies_on_copy

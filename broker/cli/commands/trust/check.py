@@ -37,7 +37,8 @@ from broker.wire.hostname import is_dns_name
 from broker.wire.problems import ProblemCode
 from broker.wire.revocation_checks import MEMBER_PREFIX, VERDICT_HEADER
 
-EXAMPLE_SITE, EXAMPLE_BACKEND = "app.home.arpa", "127.0.0.1:8080"
+EXAMPLE_SITE = "app.home.arpa"
+EXAMPLE_BACKEND = "127.0.0.1:8080"
 NGINX_CONFIG = Path("/etc/nginx/nginx.conf")
 OPEN_TIMEOUT_MS = 10_000
 ANSWER_TIMEOUT_S = 5.0
@@ -108,7 +109,8 @@ def check(
     target = _parse_site(site)
     upstream = _parse_address(backend or EXAMPLE_BACKEND, "--backend")
     ctx.require_settings_file()
-    service, place = None, proxy_container.ProxyLocation()
+    service = None
+    place = proxy_container.ProxyLocation()
     if proxy:
         if site:
             _require_no_harm(ctx, proxy, target)
@@ -119,7 +121,8 @@ def check(
     changed = is_starting = False
     if enable is not None:
         change = _change_settings(ctx, listen, target.url if site else "", enable=enable)
-        changed, is_starting = change.changed, change.reload is not None
+        changed = change.changed
+        is_starting = change.reload is not None
     address = ctx.settings.listen.check
     is_serving = _wait_until_serving(address, is_starting=is_starting)
     configuration = ""
@@ -265,7 +268,8 @@ def _choose_settings(ctx: CLIContext, listen: str | None, site: str) -> dict[str
 
 def _update_socket_unit(ctx: CLIContext) -> None:
     """The check works without this unit, so a failure is not an error."""
-    address, unit = ctx.settings.listen.check, control.find_installed_systemd_unit(ctx.home)
+    address = ctx.settings.listen.check
+    unit = control.find_installed_systemd_unit(ctx.home)
     if unit is None or not unit.system:
         return
     try:
@@ -380,7 +384,8 @@ def _print_host_steps(
     *,
     is_public: bool,
 ) -> None:
-    label, user = service.label, "root" if proxy == "nginx" else proxy
+    label = service.label
+    user = "root" if proxy == "nginx" else proxy
     options = f"--to {service.directory} --user {user} --reload {proxy}"
     if is_public:
         name = _make_private_name(ctx, label)

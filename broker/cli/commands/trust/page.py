@@ -51,7 +51,8 @@ def page(
     anchors = load_node_trust_anchors(ctx)
     change = _change_settings(ctx, port, enable=enable, local=local)
     is_starting = change.is_running
-    url, listen = get_trust_page_url(ctx.settings), ctx.settings.listen.http
+    url = get_trust_page_url(ctx.settings)
+    listen = ctx.settings.listen.http
     is_serving = bool(url) and _wait_for_listener(listen, is_starting=is_starting)
     root, *others = (compute_root_fingerprints(ssl.PEM_cert_to_DER_cert(a.pem)) for a in anchors)
     other_urls = _fetch_other_urls(ctx)
@@ -135,7 +136,8 @@ def _fetch_other_urls(ctx: CLIContext) -> dict[str, str]:
     listen = shared.read_file(ctx.paths.data).get("trust-page", {}).get("listen.http")
     if not listen:
         return {}
-    api, port = ctx.create_api_client(), split_host_and_port(listen)[1]
+    api = ctx.create_api_client()
+    port = split_host_and_port(listen)[1]
     try:
         overriding = api.call(GetSharedSettings()).overrides.get("trust-page", ())
         holders = api.call(GetNode()).key_holders

@@ -82,7 +82,8 @@ def _reaches_proxy(config: ServiceDescription, proxy: str, port: int) -> bool:
 
 def _find_unused_label(usual: str, configs: list[ServiceDescription]) -> str:
     """A `cert add` with an existing label would replace that service's options."""
-    labels, places = {one.label for one in configs}, {one.place for one in configs}
+    labels = {one.label for one in configs}
+    places = {one.place for one in configs}
     return next(
         label
         for label in chain([usual], (f"{usual[:55]}-{number}" for number in count(2)))

@@ -39,7 +39,8 @@ def find_harm(proxy: str, port: int) -> str:
         endpoint = join_host_port(address, port)
         # Nothing secret is sent, and only the status is read.
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         status = _fetch_status(
             http.client.HTTPSConnection(endpoint, timeout=TIMEOUT_S, context=context)
         )

@@ -29,7 +29,8 @@ REJOIN_TIMEOUT_S = 45.0
 
 def nominate_and_verify_standby(ctx: DemoContext) -> str:
     """Nominate node-b as a standby, wait until it is ready, and check how it stores the CA key."""
-    primary, standby = ctx.node_a, ctx.node_b
+    primary = ctx.node_a
+    standby = ctx.node_b
     primary.run_cli_checked(
         "standby", "nominate", standby.name, "--wait", f"{READY_TIMEOUT_S:.0f}s"
     )
@@ -82,7 +83,9 @@ def _check_ca_key_encrypted_on_disk(directory: Path) -> None:
 
 def kill_primary_and_wait_for_failover(ctx: DemoContext) -> str:
     """Kill all of node-a's processes, then wait for node-b to take over and node-c to follow."""
-    old_primary, successor, member = ctx.node_a, ctx.node_b, ctx.node_c
+    old_primary = ctx.node_a
+    successor = ctx.node_b
+    member = ctx.node_c
     old_term = int(find_json_value(_list_standbys(successor), "term") or 0)
     victims = old_primary.list_process_ids()
     fail_step_unless(victims, f"no process of {old_primary.name} is running")
@@ -153,7 +156,8 @@ def restart_old_primary(ctx: DemoContext) -> str:
 
     Also check that a request with its outdated election term is rejected.
     """
-    old_primary, member = ctx.node_a, ctx.node_c
+    old_primary = ctx.node_a
+    member = ctx.node_c
     started_ms = boottime_ms()
     old_primary.run_cli_checked("up", "--no-wait")
     poll_until(

@@ -22,10 +22,8 @@ WHOAMI = "/v1/whoami"
 
 def revoke_member_and_check_rejected(ctx: DemoContext) -> str:
     """Revoke node-c and check that the primary rejects it, even on an open connection."""
-    endpoint, context = (
-        get_mesh_tls_endpoint(ctx.primary),
-        ctx.create_tls_context_for_node(ctx.node_c),
-    )
+    endpoint = get_mesh_tls_endpoint(ctx.primary)
+    context = ctx.create_tls_context_for_node(ctx.node_c)
     open_connection = NonReconnectingTLSConnection(endpoint, context)
     open_connection.connect()
     fail_step_unless(

@@ -29,7 +29,8 @@ def start_sample_service(ctx: DemoContext) -> None:
     """Start the sample service (and nginx, if installed) on node-c unless already running."""
     if ctx.app is not None:
         return
-    node, pid_file = ctx.node_c, ctx.home / "app.pid"
+    node = ctx.node_c
+    pid_file = ctx.home / "app.pid"
     args = (str(node.live_certificate_dir), node.address, str(tls.APP_PORT), str(pid_file))
     with (node.home / "log" / "app.log").open("ab") as log:
         ctx.app = subprocess.Popen(  # noqa: S603 (our own module)
@@ -101,7 +102,8 @@ def _check_gateway_identifies_caller(ctx: DemoContext) -> None:
 
 def build_curl_command(ctx: DemoContext) -> list[str]:
     """Return a curl command that calls the service as node-b."""
-    live, node = ctx.node_b.live_certificate_dir, ctx.node_c
+    live = ctx.node_b.live_certificate_dir
+    node = ctx.node_c
     return [
         "curl",
         *("--cacert", str(live / "chain.pem")),
@@ -144,10 +146,8 @@ class _ServerNameAdapter(HTTPAdapter):
 
 
 def _call_with_requests(ctx: DemoContext, _command: list[str]) -> tuple[int, str]:
-    identity, endpoint = (
-        tls.get_live_tls_identity(ctx.node_b),
-        tls.get_sample_service_endpoint(ctx.node_c),
-    )
+    identity = tls.get_live_tls_identity(ctx.node_b)
+    endpoint = tls.get_sample_service_endpoint(ctx.node_c)
     with requests.Session() as session:
         session.trust_env = False  # otherwise REQUESTS_CA_BUNDLE overrides our root
         session.mount("https://", _ServerNameAdapter(endpoint.server_name))
@@ -164,7 +164,8 @@ def check_renewal_reloads_service(ctx: DemoContext) -> str:
     """Wait for node-c to renew; check that the service reloads without dropping connections."""
     start_sample_service(ctx)
     _ensure_reload_hooks(ctx)
-    node, endpoint = ctx.node_c, tls.get_sample_service_endpoint(ctx.node_c)
+    node = ctx.node_c
+    endpoint = tls.get_sample_service_endpoint(ctx.node_c)
     context = ctx.create_tls_context_for_node(ctx.node_b)
     open_connection = tls.NonReconnectingTLSConnection(endpoint, context)
     open_connection.connect()

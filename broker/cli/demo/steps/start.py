@@ -112,7 +112,8 @@ def _check_keys_encrypted(directory: Path) -> None:
     files = [path for path in directory.rglob("*") if path.is_file()]
     fail_step_unless(files, f"{directory} is empty")
     for path in files:
-        content, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
+        content = path.read_bytes()
+        mode = stat.S_IMODE(path.stat().st_mode)
         public = content.startswith(b"-----BEGIN CERTIFICATE-----")
         fail_step_unless(public or mode == PRIVATE_MODE, f"{path} has mode {mode:o}, not 600")
         fail_step_unless(

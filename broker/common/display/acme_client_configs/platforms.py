@@ -16,7 +16,8 @@ from broker.wire.hostname import looks_like_ip_address
 
 def render_nginx_proxy_manager(setup: ACMEClientConfigParams) -> list[str]:
     """Configure the certbot in its container, to which it passes `LE_SERVER` as `--server`."""
-    directory, ca = "/etc/ssl/certmesh-npm", setup.ca_address
+    directory = "/etc/ssl/certmesh-npm"
+    ca = setup.ca_address
     hosts = [f"{ca.name}:{address}" for address in ca.addresses] if ca.name else []
     settings = [f"eab-kid = {setup.kid}", f"eab-hmac-key = {setup.key}"]
     script = rf"""

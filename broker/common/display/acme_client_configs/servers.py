@@ -17,7 +17,8 @@ def render_caddy(setup: ACMEClientConfigParams) -> list[str]:
     Caddy finds its account by CA and email address, and lends an address to issuers that have none,
     including the public ones. A second device therefore cannot safely get an account of its own.
     """
-    url, directory = setup.ca_address.directory_url, f"/etc/caddy/certmesh-{setup.mesh}"
+    url = setup.ca_address.directory_url
+    directory = f"/etc/caddy/certmesh-{setup.mesh}"
     account = re.sub("[:/]", "-", url.removeprefix("https://"))
     root, copy_root = shell.render_root_copy(setup, "/etc/caddy")
     tls = f"""tls {{

@@ -35,10 +35,8 @@ def install_cross_certificate(
     """
     mesh = authority.node.require_active_primary_role()
     authority.node.require_no_other_primary_possible(caller.now_ms)
-    vault, external = (
-        get_stored_ca_or_raise(authority),
-        authority.ledger.get_external_root(mesh.pin),
-    )
+    vault = get_stored_ca_or_raise(authority)
+    external = authority.ledger.get_external_root(mesh.pin)
     known = (*request.known, *(split_concatenated_der(external.root) if external else ()))
     cross, root = validate_cross_certificate(
         request.signed, known, (vault.root, vault.issuing), caller.now

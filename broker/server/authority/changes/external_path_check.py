@@ -46,7 +46,8 @@ def require_external_chain_usable(
         FileRejectedError: Clients would reject every certificate. The detail names the cause.
     """
     cross, root = chain
-    external, ends_at = ExternalChain(cross, root), find_earliest_not_after(cross + root)
+    external = ExternalChain(cross, root)
+    ends_at = find_earliest_not_after(cross + root)
     if ends_at - now < min(MIN_CAPPED_LIFETIME_S, policy.leaf_lifetime_s):
         raise FileRejectedError(
             f"the chain to {external.name} expires on {format_date(ends_at)}, sooner than a new "
@@ -76,12 +77,11 @@ def _try_handshake(issuer: Issuer, name: str, chain: tuple[bytes, bytes], scratc
     cross, root = chain
     key_pem, leaf = _issue_expired_test_certificate(issuer, name)
     served = (leaf, issuer.issuing_der, *split_concatenated_der(cross))
-    server, client = (
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
-    )
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.verify_flags |= X509_V_FLAG_NO_CHECK_TIME  # the callers check the CAs' dates
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     try:
         with tempfile.NamedTemporaryFile("w", dir=scratch) as file:
             file.write(key_pem + "".join(map(ssl.DER_cert_to_PEM_cert, served)))

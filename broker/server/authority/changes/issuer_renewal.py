@@ -90,7 +90,8 @@ def sign_with_root_key_in_background(
     `sign` takes the root key and returns the certificate. On the active primary, `on_recorded`
     runs in the batch that journals it.
     """
-    core, vault = authority.core, unlock.get_stored_ca_or_raise(authority)
+    core = authority.core
+    vault = unlock.get_stored_ca_or_raise(authority)
     copies = _require_root_key(authority, vault, request)
     core.limiter.raise_if_local_auth_locked_out(
         unlock.make_passphrase_rate_limit_key(request.operator), caller.now_ms
@@ -130,7 +131,8 @@ def sign_with_root_key_in_background(
 
 def journal_issuing_cert_if_unpublished(authority: AuthorityState, batch: Batch) -> None:
     """Journal the primary's issuing CA certificate if no trust bundle contains it yet."""
-    vault, published = authority.keys.vault, trust.get_issuing_certificate_from_bundle(authority)
+    vault = authority.keys.vault
+    published = trust.get_issuing_certificate_from_bundle(authority)
     if (
         vault is not None
         and authority.node.is_active_primary
@@ -146,7 +148,8 @@ def get_unpublished_issuing_certificate(authority: AuthorityState) -> bytes:
 
     A standby sends it to the primary in heartbeats.
     """
-    vault, published = authority.keys.vault, trust.get_issuing_certificate_from_bundle(authority)
+    vault = authority.keys.vault
+    published = trust.get_issuing_certificate_from_bundle(authority)
     is_unpublished = vault is not None and renew_issuer.is_renewal_of_issuing_certificate(
         vault.issuing, published, vault.root
     )
@@ -243,7 +246,8 @@ def _finish_issuing_ca_renewal(
 
 def _record_issuing_certificate(authority: AuthorityState, batch: Batch, actor: str) -> None:
     """Journal the active issuing certificate, which triggers a new bundle."""
-    membership, vault = authority.node.membership, authority.keys.vault
+    membership = authority.node.membership
+    vault = authority.keys.vault
     member = authority.ledger.member(membership.member_id) if membership is not None else None
     if member is not None and vault is not None:
         batch.append(

@@ -237,7 +237,9 @@ def _generate_key_slot(
         )
         return NewKeySlot(updated, slot)
     unlocked = unlock_ca_keys_with_passphrase(sealed, request.passphrase)
-    secret, peer_share, totp_secret = sealer.entropy(slots.SECRET_BYTES), b"", b""
+    secret = sealer.entropy(slots.SECRET_BYTES)
+    peer_share = b""
+    totp_secret = b""
     slot_secret = secret
     if request.slot_kind == "peer":
         peer_share = sealer.entropy(slots.SECRET_BYTES)
@@ -275,7 +277,8 @@ def _generate_with_kit(
     )
     if next_copies is None:
         return NewKeySlot(updated, slot)
-    before, key = next_copies.vault, next_copies.decrypt(b"", request.kit)
+    before = next_copies.vault
+    key = next_copies.decrypt(b"", request.kit)
     copy = sealer.encrypt_root_key_with_passphrase(key, request.new, cost, slot.slot_id)
     keys = wrapping_keys.sync_key_slots_from_active_ca(before.sealed, updated)
     keys = replace(keys, more_roots=(*keys.more_roots, copy))
@@ -297,7 +300,8 @@ def _commit_or_wait_for_peer(
 def _install_key_slot(
     authority: AuthorityState, change: KeySlotChange, new_slot: NewKeySlot
 ) -> key_slots.KeySlotChangeReply | ErrorReply:
-    slot, vault = new_slot.slot, change.vault
+    slot = new_slot.slot
+    vault = change.vault
     try:
         if authority.keys.vault is not vault:
             raise key_changes.build_files_changed_error()
@@ -309,7 +313,8 @@ def _install_key_slot(
         log(EventName.STORAGE_FAILED, detail=f"cannot store slot {slot.slot_id}: {failure.detail}")
         return convert_error_to_reply(failure)
     log(EventName.CA_SLOT_ADDED, slot=slot.slot_id, kind=slot.kind, operator=change.operator)
-    node, totp_secret = authority.node, new_slot.totp_secret
+    node = authority.node
+    totp_secret = new_slot.totp_secret
     mesh = f"{node.membership.mesh_name} " if node.membership else ""
     name = f"{mesh}CA on {node.host} {format_datetime(slot.created_at)}"
     return key_slots.KeySlotChangeReply(

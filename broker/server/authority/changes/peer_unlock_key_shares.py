@@ -266,7 +266,8 @@ def _handle_key_share_fetch_result(
     slot: KeySlot,
     request: key_slots.ReportKeyShareTransfer,
 ) -> None:
-    vault, method = authority.keys.vault, f"peer:{request.host}"
+    vault = authority.keys.vault
+    method = f"peer:{request.host}"
     assert vault is not None
     problem = request.problem
     if not problem:

@@ -50,7 +50,8 @@ def reissue_intermediate(
     """
     if issuer_renewal.defer_reply_if_retry_of_running_job(authority, caller):
         return DEFERRED
-    node, vault = authority.node, get_stored_ca_or_raise(authority)
+    node = authority.node
+    vault = get_stored_ca_or_raise(authority)
     current = node.require_key_holder_role().policy
     policy = _apply_to_policy(current, request)
     if policy != current and node.role == "primary":
@@ -101,10 +102,8 @@ def _apply_to_policy(policy: Policy, request: ReissueIssuingCertificate) -> Poli
 
 
 def _read_intermediate_ca_profile(vault: StoredCA) -> IntermediateProfile:
-    certificate, limits = (
-        parse_der_certificate(vault.issuing),
-        read_from_name_constraints(vault.issuing),
-    )
+    certificate = parse_der_certificate(vault.issuing)
+    limits = read_from_name_constraints(vault.issuing)
     return IntermediateProfile(
         names=format_permitted_domains(limits),
         networks=limits.networks,

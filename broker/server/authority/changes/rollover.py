@@ -90,10 +90,8 @@ def start_rollover(
     if caller.request_id in core.waiting:
         core.defer_reply(caller, caller.now_ms + caller.ttl_ms)
         return DEFERRED
-    mesh, vault = (
-        _require_rollover_can_start(authority, caller.now_ms, caller.now),
-        authority.keys.vault,
-    )
+    mesh = _require_rollover_can_start(authority, caller.now_ms, caller.now)
+    vault = authority.keys.vault
     assert vault is not None
     core.limiter.raise_if_local_auth_locked_out(LIMITER_KEY, caller.now_ms)
     if authority.trust.is_creating_ca:
@@ -295,7 +293,8 @@ def _build_next_ca_profile(
     )
     permitted = apply_policy_patch(mesh.policy, extension)
     vault = get_stored_ca_or_raise(authority)
-    root, issuing = parse_der_certificate(vault.root), parse_der_certificate(vault.issuing)
+    root = parse_der_certificate(vault.root)
+    issuing = parse_der_certificate(vault.issuing)
     is_constrained = get_name_constraints(root) is not None
     return CAProfile(
         mesh_id=mesh.mesh_id,
@@ -387,7 +386,8 @@ def _describe_effect_on_invites_and_joins(
 def _build_rollover_view(
     authority: AuthorityState, now: UnixSeconds, detail: Text = ""
 ) -> rollover.RolloverView:
-    row, mesh = authority.node.rollover(), authority.node.require_key_holder_role()
+    row = authority.node.rollover()
+    mesh = authority.node.require_key_holder_role()
     if row is None:
         return rollover.RolloverView(
             "none", mesh.pin, "", None, 0, authority.ledger.member_count(), (), ()

@@ -107,10 +107,8 @@ def create_next_ca(
             hint="correct the clock: hosts switch only to a root that is newer than the "
             "current one",
         )
-    sealer, key = (
-        seal_format.CASecretEncryptor(params.profile.mesh_id, random_bytes, params.now),
-        random_bytes(seal_format.KEY_BYTES),
-    )
+    sealer = seal_format.CASecretEncryptor(params.profile.mesh_id, random_bytes, params.now)
+    key = random_bytes(seal_format.KEY_BYTES)
     material = PlaintextCAKeyMaterial(
         mesh_id=params.profile.mesh_id,
         root=created.root,

@@ -73,7 +73,8 @@ def _is_ready_for_ca(node: NodeState, member_id: str, pin: str, now: int) -> boo
 
 def describe_next_step(node: NodeState, row: RolloverRow) -> str:
     """Say what the operator must still do about SSH, apart from the hosts that `finish` awaits."""
-    ledger, pin = node.ledger, row.retiring_pin
+    ledger = node.ledger
+    pin = row.retiring_pin
     if pin not in ledger.list_ssh_authorities():
         return ""
     if row.phase == "trusting":

@@ -33,10 +33,8 @@ def restore_damaged_files(paths: Paths, membership: Membership | None) -> None:
     directory = paths.authority
     if membership is None or not (directory / KEYS_FILE).exists():
         return
-    root, issuing = (
-        _read_certificate_file(directory / ROOT_FILE),
-        _read_certificate_file(directory / ISSUING_FILE),
-    )
+    root = _read_certificate_file(directory / ROOT_FILE)
+    issuing = _read_certificate_file(directory / ISSUING_FILE)
     if root is None:
         anchors = map(_try_parse_pem_certificate, (membership.root_pem, *membership.other_roots))
         known = [anchor for anchor in anchors if anchor is not None]

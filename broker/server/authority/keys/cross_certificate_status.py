@@ -57,7 +57,8 @@ def list_chain_compatibility_warnings(
 ) -> tuple[Problem, ...]:
     """Return a warning for each kind of client that will reject the mesh's certificates."""
     warnings = []
-    root, issuing = parse_der_certificate(vault.root), parse_der_certificate(vault.issuing)
+    root = parse_der_certificate(vault.root)
+    issuing = parse_der_certificate(vault.issuing)
     if has_critical_name_constraints(root) and not has_critical_name_constraints(issuing):
         warnings.append(
             Problem(

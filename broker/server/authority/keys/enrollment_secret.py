@@ -21,7 +21,8 @@ def get_totp_enrollment_secret(authority: AuthorityState) -> bytes:
         LedgerDamagedError: The secret was encrypted with a different key. No code is accepted then,
             not even one from the previous secret.
     """
-    mesh, unlocked = authority.node.require_active_primary_role(), authority.keys.opened
+    mesh = authority.node.require_active_primary_role()
+    unlocked = authority.keys.opened
     if unlocked is None:
         raise CALockedError(
             f"the CA key on {authority.node.host} is locked", hint="certmesh ca unlock"

@@ -128,7 +128,8 @@ def register_primary_machine_key(authority: AuthorityState, batch: Batch) -> Non
 
     This overwrites an existing entry, because the key changes after a restore from a backup.
     """
-    node, public_key = authority.node, get_for_heartbeat(authority)
+    node = authority.node
+    public_key = get_for_heartbeat(authority)
     if not node.is_active_primary or not public_key or node.membership is None:
         return
     row = node.ledger.member(node.membership.member_id)

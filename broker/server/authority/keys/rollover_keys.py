@@ -34,10 +34,8 @@ def find_inactive_rollover_ca(
     row = authority.ledger.find_rollover_by_new_root_pin(pin)
     if row is None or not row.ciphertext:
         return None
-    legacy, unlocked = (
-        inactive_ca_keys.build_ca_from_legacy_rollover_row(row, active.sealed),
-        authority.keys.opened,
-    )
+    legacy = inactive_ca_keys.build_ca_from_legacy_rollover_row(row, active.sealed)
+    unlocked = authority.keys.opened
     usable = (
         unlocked is None
         or wrapping_keys.decrypt_for_inactive_ca(legacy.sealed, unlocked.wrapping_key) is not None
@@ -47,7 +45,8 @@ def find_inactive_rollover_ca(
 
 def get_inactive_ca_wrapping_key(authority: AuthorityState, pin: str) -> bytes | None:
     """Return an inactive CA's wrapping key; None if locked or if this node does not have it."""
-    vault, unlocked = authority.keys.vault, authority.keys.opened
+    vault = authority.keys.vault
+    unlocked = authority.keys.opened
     if vault is None or unlocked is None:
         return None
     inactive = find_inactive_rollover_ca(authority, pin, vault)
@@ -82,7 +81,8 @@ def next_ca_pin_if_held(authority: AuthorityState) -> str:
 
 def lacks_retiring_key(authority: AuthorityState) -> bool:
     """Return whether this node has switched to a new CA, and cannot sign for the previous one."""
-    row, vault = authority.node.rollover(), authority.keys.vault
+    row = authority.node.rollover()
+    vault = authority.keys.vault
     if row is None or vault is None or row.phase != "switched":
         return False
     if compute_sha256_fingerprint(vault.root) != row.pin:
@@ -103,8 +103,10 @@ def get_inactive_pin(authority: AuthorityState) -> str:
 
 def get_fingerprint_of_ca_to_fetch(authority: AuthorityState, now_ms: Millis) -> str:
     """Return the root fingerprint of the CA whose key this standby should request now, or ""."""
-    mesh, row = authority.node.get_mesh_row(), authority.node.rollover()
-    vault, trust = authority.keys.vault, authority.trust
+    mesh = authority.node.get_mesh_row()
+    row = authority.node.rollover()
+    vault = authority.keys.vault
+    trust = authority.trust
     if mesh is None or row is None or vault is None or now_ms < trust.next_key_request_ms:
         return ""
     if lacks_retiring_key(authority):
@@ -150,7 +152,8 @@ def export_for_standby(
     Raises:
         ConflictError: `pin` is neither, or this node does not have its key.
     """
-    row, vault = authority.node.rollover(), authority.keys.vault
+    row = authority.node.rollover()
+    vault = authority.keys.vault
     if row is None or pin != get_inactive_pin(authority):
         raise ConflictError(
             f"CA {pin[:16]} is not the next or retiring CA of a rollover in progress",
@@ -165,7 +168,8 @@ def export_for_standby(
     assert vault is not None
     inactive = find_inactive_rollover_ca(authority, pin, vault)
     assert inactive is not None
-    sealed, is_retiring = inactive.sealed, pin == row.retiring_pin
+    sealed = inactive.sealed
+    is_retiring = pin == row.retiring_pin
     if is_retiring:  # its passphrases may have been replaced since the switch
         sealed = wrapping_keys.sync_key_slots_from_active_ca(sealed, vault.sealed)
     issuing_key = seal_format.decrypt_blob(

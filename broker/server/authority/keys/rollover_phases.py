@@ -134,7 +134,9 @@ def summarize_rollover_readiness(
     members: Iterable[MemberRolloverStatus], now: UnixSeconds, live_for_s: int
 ) -> RolloverReadiness:
     """Group members into ready, online but not ready, and offline and not ready."""
-    ready, online_not_ready, offline_not_ready = 0, [], []
+    ready = 0
+    online_not_ready = []
+    offline_not_ready = []
     for member in members:
         if member.ready:
             ready += 1

@@ -59,8 +59,10 @@ def find_copies(authority: AuthorityState, vault: StoredCA) -> RootKeyCopies:
 
 def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool) -> RootKeyCopies:
     """Return the copies, or raise `NotFoundError` if the caller's kind of secret opens none."""
-    copies, sharing = find_copies(authority, vault), get_sharing(authority)
-    host, here = find_host(authority), authority.node.host
+    copies = find_copies(authority, vault)
+    sharing = get_sharing(authority)
+    host = find_host(authority)
+    here = authority.node.host
     if _is_shared_for_old_kit_only(authority) and (has_kit or not host):
         raise errors.NotFoundError(text.KIT_LACKS_KEY, hint=advise_new_kit(authority))
     opens_with_kit = sharing == "shared" or copies.local is not None
@@ -82,7 +84,8 @@ def require_copies(authority: AuthorityState, vault: StoredCA, *, has_kit: bool)
 
 
 def get_sharing(authority: AuthorityState) -> RootKeySharing:
-    vault, mesh = authority.keys.vault, authority.node.get_mesh_row()
+    vault = authority.keys.vault
+    mesh = authority.node.get_mesh_row()
     if vault is None or mesh is None:
         return ""
     if not mesh.recovery_key or not vault.sealed.list_key_slots_of_kinds("recovery"):
@@ -120,7 +123,8 @@ def _find_founder(authority: AuthorityState) -> str:
     Key holders cannot be renamed, but a new machine can take a lost one's name. It has the key only
     if it was restored from a backup of a machine that had it.
     """
-    node, mesh = authority.node, authority.node.get_mesh_row()
+    node = authority.node
+    mesh = authority.node.get_mesh_row()
     if mesh is None:
         return ""
     ledger = authority.ledger
@@ -173,7 +177,8 @@ def advise_new_kit(authority: AuthorityState) -> str:
 
 
 def _is_shared_for_old_kit_only(authority: AuthorityState) -> bool:
-    ledger, mesh = authority.ledger, authority.node.get_mesh_row()
+    ledger = authority.ledger
+    mesh = authority.node.get_mesh_row()
     if mesh is None or not ledger.get_replacement_kit() or ledger.get_shared_root_key(mesh.pin):
         return False
     return bool(ledger.list_shared_root_keys(mesh.pin))
@@ -216,7 +221,8 @@ def share(authority: AuthorityState, batch: Batch, _caller: Caller, request: Sha
         ConflictError: It is shared already, the CA is being replaced, or a standby is too old.
     """
     mesh = authority.node.require_active_primary_role()
-    root, opened = authority.get_unlocked_issuer_or_raise().root_der, authority.keys.opened
+    root = authority.get_unlocked_issuer_or_raise().root_der
+    opened = authority.keys.opened
     assert opened is not None
     if authority.ledger.get_shared_root_key(mesh.pin):
         raise errors.ConflictError("the root key is already shared", already=True)

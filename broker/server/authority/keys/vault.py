@@ -41,9 +41,13 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 ROOT_FILE = "root.pem"
 ISSUING_FILE = "issuing.pem"
 KEYS_FILE = "keys.sealed"
-STAGED_SUFFIX, OLD_SUFFIX, REMOVED_SUFFIX, KEPT_SUFFIX = "new", "old", "removed", "kept"
+STAGED_SUFFIX = "new"
+OLD_SUFFIX = "old"
+REMOVED_SUFFIX = "removed"
+KEPT_SUFFIX = "kept"
 """Suffixes of the vault's sibling directories; see the module docstring."""
-INACTIVE_PREFIX, INACTIVE_PIN_DIGITS = "aside-", 16
+INACTIVE_PREFIX = "aside-"
+INACTIVE_PIN_DIGITS = 16
 """Suffix of an inactive CA's directory, and the number of pin digits that follow it."""
 CERTIFICATE_MODE = 0o644
 """The certificates are public, and the enclosing directory has mode 0700."""

@@ -24,7 +24,8 @@ def describe(ledger: Ledger, guest: GuestRow) -> str:
 
 
 def format_command(ledger: Ledger, guest: GuestRow, action: Action, name: str = "NAME") -> str:
-    host, (for_service, for_device) = get_host(ledger, guest), _COMMANDS[action]
+    host = get_host(ledger, guest)
+    (for_service, for_device) = _COMMANDS[action]
     return "certmesh " + (for_service if host else for_device).format(
         service=guest.service, host=host, label=guest.label, name=shlex.quote(name)
     )

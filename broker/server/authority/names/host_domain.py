@@ -72,7 +72,8 @@ def plan_change(ledger: Ledger, mesh: MeshRow, old_domain: str, now: int) -> Hos
     members = ledger.list_active_members()
     kept = [remove_name(member.sans, member.host, old_domain) for member in members]
     held = {name for sans in kept for name in sans}
-    changes, skipped = [], []
+    changes = []
+    skipped = []
     for member, sans in zip(members, kept, strict=True):
         name = make_host_domain_name(member.host, mesh.policy.host_domain)
         added: tuple[str, ...] = ()

@@ -140,7 +140,8 @@ def require_member_names_unused(
 
 def is_shared_with_own_service(ledger: Ledger, host: str, claim: NameClaim) -> bool:
     """Return whether a member has this name already, so that it keeps it when it joins again."""
-    member, guest = ledger.member_by_host(host), ledger.get_guest(claim.holder_id)
+    member = ledger.member_by_host(host)
+    guest = ledger.get_guest(claim.holder_id)
     if member is None or guest is None or guest.host_id != member.member_id:
         return False
     return claim.name in (*member.sans, *member.endpoint.addresses, f"{host}.{MDNS_DOMAIN}")
@@ -152,7 +153,8 @@ def build_name_taken_error(ledger: Ledger, name: str, other: NameClaim) -> NameN
     held = f"'{other.name}'" if "*" in other.name else other.name
     match other.basis:
         case "reserved":
-            detail, hint = f"{subject} is reserved for the CA", "choose another name"
+            detail = f"{subject} is reserved for the CA"
+            hint = "choose another name"
         case "host":
             detail = f"{subject} belongs to the host {other.label}"
             hint = "choose another name; a certificate for this one could impersonate that host"

@@ -140,7 +140,8 @@ def assign_to_joining_host(
 
     An invite never changes an owner, so a host that joins again still ends with the same person.
     """
-    noun, earlier = KIND_NOUNS[AccessKind.HOST], ledger.get_owner(replaced_id)
+    noun = KIND_NOUNS[AccessKind.HOST]
+    earlier = ledger.get_owner(replaced_id)
     if earlier is not None and earlier.person:
         batch.append(OwnerSet(member_id, noun, host, earlier.person, earlier.is_unconfirmed), host)
     elif invited:

@@ -187,7 +187,8 @@ def update_from_reissued_ca(policy: Policy, old: bytes, new: bytes) -> Policy:
 
     This is how a reissue on a standby, which cannot write to the journal, reaches the policy.
     """
-    before, after = read_from_name_constraints(old), read_from_name_constraints(new)
+    before = read_from_name_constraints(old)
+    after = read_from_name_constraints(new)
     permitted = Policy(names=format_permitted_domains(after), networks=after.networks)
     widened = rules.add_domains_and_networks(
         policy, *rules.find_names_outside_constraints(permitted, before)
@@ -257,7 +258,8 @@ def set_policy(
             )
         plan = host_domain.HostDomainChange()
         if "host_domain" in changed:
-            new_mesh, old_domain = replace(mesh, policy=new_policy), mesh.policy.host_domain
+            new_mesh = replace(mesh, policy=new_policy)
+            old_domain = mesh.policy.host_domain
             plan = host_domain.plan_change(authority.ledger, new_mesh, old_domain, caller.now)
         notes = lifetime_warnings.iter_warnings(
             authority.ledger, mesh.policy.leaf_lifetime_s, new_policy.leaf_lifetime_s

@@ -76,7 +76,8 @@ def find(node: NodeState, guest: GuestRow, added: Iterable[str], now: int) -> li
 def _iter_sharings(
     node: NodeState, guest: GuestRow, names: Iterable[str], now: int
 ) -> Iterator[SharedName]:
-    ledger, mesh = node.ledger, node.require_key_holder_role()
+    ledger = node.ledger
+    mesh = node.require_key_holder_role()
     service_host = ledger.member(guest.host_id)
     assert service_host is not None
     for name in names:

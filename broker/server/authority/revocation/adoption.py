@@ -77,14 +77,16 @@ def apply_evidence(
     This node's own member ID is never revoked: after a restore it gets a new one, and otherwise a
     merge decides.
     """
-    ledger, memory = node.ledger, node.mesh_view.revocations
+    ledger = node.ledger
+    memory = node.mesh_view.revocations
     assert node.membership is not None
     members_before = ledger.member_count()
     missing = _find_missing_from_journal(ledger, evidence.revocations, now)
     own_key = make_key(MEMBER_KIND, node.membership.member_id)
     missing.pop(own_key, None)
     step, later = _split_off_next_step(missing, evidence.tried)
-    descriptions, start = [], len(batch.facts)
+    descriptions = []
+    start = len(batch.facts)
     for key in step:
         with suppress(StandbyTooOldError):
             descriptions.append(revocation_kinds.reapply_revocation(ledger, batch, key, reason))
@@ -126,7 +128,8 @@ def apply_evidence(
 
 def continue_recovery(node: NodeState, batch: Batch, now: UnixSeconds) -> None:
     """Take the next step of a recovery that was too long for one transaction."""
-    memory, unfinished = node.mesh_view.revocations, node.mesh_view.unfinished_recoveries
+    memory = node.mesh_view.revocations
+    unfinished = node.mesh_view.unfinished_recoveries
     if not node.is_active_primary:
         unfinished.clear()  # the next primary finds the rest in the bundle
     elif unfinished or memory.is_recovering:
@@ -181,10 +184,13 @@ def _revoke_serials_and_holders(
     A member's serial is otherwise left to the caller: journaling the one in use would revoke the
     member, which may only have been renamed.
     """
-    ledger, descriptions, unknown = node.ledger, [], {}
+    ledger = node.ledger
+    descriptions = []
+    unknown = {}
     bare = evidence.bare
     for serial in filter(serials.__contains__, step):
-        row, expiry = ledger.find_certificate(serial), serials[serial]
+        row = ledger.find_certificate(serial)
+        expiry = serials[serial]
         if row is None:
             unknown[serial] = expiry
         elif row.revoked_at is not None or (

@@ -254,9 +254,11 @@ def list_non_serial_revocation_ids(
     inherited_by_kind: dict[str, list[str]] = {}
     for key in inherited:
         inherited_by_kind.setdefault(key.partition(":")[0], []).append(key)
-    keys, incomplete = list[str](), list[str]()
+    keys = list[str]()
+    incomplete = list[str]()
     for name, kind in KINDS.items():
-        limit, prefix = get_list_limit(name), make_key(name, "")
+        limit = get_list_limit(name)
+        prefix = make_key(name, "")
         ids = _list_barred_ids(ledger) if name == MEMBER_KIND else kind.list_ids(ledger, limit + 1)
         candidates = dict.fromkeys([prefix + one for one in ids] + inherited_by_kind.get(name, []))
         live = [

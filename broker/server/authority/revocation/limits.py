@@ -113,7 +113,9 @@ def cut_to_fit(body: TrustBundleContents) -> TrustBundleContents:
     keep = revocations.BUNDLE_OTHERS_MAX
     while keep and len(encode_untagged_struct(body)) > BODY_BYTES_MAX:
         keep //= 2
-        kept, counts, incomplete = list[str](), Counter[str](), dict.fromkeys(body.incomplete or ())
+        kept = list[str]()
+        counts = Counter[str]()
+        incomplete = dict.fromkeys(body.incomplete or ())
         for key in body.other_revocations:
             name = revocations.get_list_name(key)
             counts[name] += 1
@@ -169,7 +171,8 @@ def iter_limit_warnings(node: NodeState, now: int) -> Iterator[Problem]:
 
 def _count_unexpired_entries(body: TrustBundleContents, now: int) -> dict[str, int]:
     """Count each list's entries. Expired ones stay in a bundle until the next one is signed."""
-    expiries, outgrown = revocations.list_revocations_in_bundle(body), set(body.outgrown_serials)
+    expiries = revocations.list_revocations_in_bundle(body)
+    outgrown = set(body.outgrown_serials)
     return Counter(
         revocations.OUTGROWN_LIST if key in outgrown else revocations.get_list_name(key)
         for key, expiry in expiries.items()

@@ -58,7 +58,8 @@ def extend_blocks(node: NodeState, batch: Batch) -> None:
 
     The lost entries may have lifted the block and signed the person in.
     """
-    ledger, restored_at = node.ledger, node.restored_at()
+    ledger = node.ledger
+    restored_at = node.restored_at()
     if restored_at is None or restored_at + LIFETIME_S_MAX < batch.now:
         return
     for label in ledger.list_blocked_labels():
@@ -89,7 +90,8 @@ def revoke_name(
     `at` is the time of the loss, by default that of the last restore. The name of a host or of an
     older guest is spared, because their certificates would match too.
     """
-    ledger, at = node.ledger, at or node.restored_at()
+    ledger = node.ledger
+    at = at or node.restored_at()
     if at is None or ledger.member_by_host(name) or not is_possible_name(name):
         return False
     if at + GUEST_LIFETIME_S_MAX < batch.now:
@@ -126,7 +128,8 @@ def _had_seen(head: JournalHeadPosition, record: HistoryRecord) -> bool:
 def _remove_standbys(
     node: NodeState, batch: Batch, head: JournalHeadPosition, listed: Collection[str]
 ) -> list[str]:
-    ledger, descriptions = node.ledger, []
+    ledger = node.ledger
+    descriptions = []
     for holder in ledger.list_ca_key_holders():
         if holder.member_id in listed or holder.host == node.host:
             continue

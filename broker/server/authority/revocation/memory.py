@@ -125,7 +125,8 @@ def require_crl_keeps_revocations(
         BundleRejectedError: It does not. The stored CRL is then reported to the primary.
     """
     view = node.mesh_view
-    memory, listed = view.revocations, list_crl_serials(offered)
+    memory = view.revocations
+    listed = list_crl_serials(offered)
     dropped = sorted(list_crl_serials(stored, skip_tests=True) - listed)
     missing = revocations.find_serials_next_crl_must_list(memory, view.bundle, dropped, now)
     if not missing or (read_crl_next_update(stored) or 0) < now + CRL_LAST_DAY_S:

@@ -201,7 +201,8 @@ def revoke_certificate_holder(
 
     A guest's ACME accounts and EAB key end with it.
     """
-    ledger, member = node.ledger, node.ledger.member(row.holder_id)
+    ledger = node.ledger
+    member = node.ledger.member(row.holder_id)
     if member is not None and member.state == "active":
         record_revocation(ledger, batch, MemberRevoked(row.holder_id, row.holder, reason), actor)
     elif row.kind in inventory.GUEST_KINDS and not ledger.is_guest_revoked(row.holder_id):

@@ -35,7 +35,8 @@ def open_for_revoked_invite(
 ) -> None:
     """Report each member whose use of a reusable invite the revoking primary had not seen."""
     for member_id, sequence in ledger.list_invite_redemptions(invite_id):
-        member, use = ledger.member(member_id), ledger.get_history_record(sequence)
+        member = ledger.member(member_id)
+        use = ledger.get_history_record(sequence)
         if member is not None and member.state == "active" and not had_seen(use):
             joined = facts.ConflictSide(use.stamp.node, use.stamp.at, member_id, member.host)
             open_merge_conflict_review(

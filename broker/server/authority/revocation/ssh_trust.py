@@ -32,7 +32,8 @@ def build_bundle_anchors(node: NodeState) -> SSHAnchors | None:
     """Return the SSH CA keys and permitted names for a trust bundle; None if SSH was never used."""
     if not (published := node.ledger.list_ssh_authorities()):
         return None
-    mesh, rollover = node.require_active_primary_role(), node.rollover()
+    mesh = node.require_active_primary_role()
+    rollover = node.rollover()
     pins = (mesh.pin,) if rollover is None else (rollover.retiring_pin, rollover.pin)
     authorities = tuple(
         published[pin]

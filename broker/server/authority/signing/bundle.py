@@ -50,7 +50,8 @@ def get_or_sign_trust_bundle(
         return mesh_view.bundle_bytes, mesh_view.bundle
     if batch.bundle is not None and batch.bundle_sequence == node.get_last_bundle_change_sequence():
         return batch.bundle
-    sequence, term = node.get_last_bundle_change_sequence(), authority.ledger.term
+    sequence = node.get_last_bundle_change_sequence()
+    term = authority.ledger.term
     previous = mesh_view.bundle
     if previous is not None and (previous.bundle_sequence, previous.head.term) == (sequence, term):
         return mesh_view.bundle_bytes, previous
@@ -59,14 +60,16 @@ def get_or_sign_trust_bundle(
         # The journal has already switched to another CA; the keys switch after the commit.
         return mesh_view.bundle_bytes, previous
     raw = encode_untagged_struct(sign_bundle(authority.keys.issuer, body))
-    batch.bundle, batch.bundle_sequence = (raw, body), sequence
+    batch.bundle = (raw, body)
+    batch.bundle_sequence = sequence
     batch.set_node_local_value(LOCAL_BUNDLE, raw)
     store_retiring_ca_last_bundle(authority, batch, body)
     if previous is not None:
         revocation_memory.remember_expired_serials(node, batch, previous, now)
 
     def update_cached_bundle() -> None:
-        mesh_view.bundle, mesh_view.bundle_bytes = body, raw
+        mesh_view.bundle = body
+        mesh_view.bundle_bytes = raw
 
     # Later batches may serve this bundle sequence only once it is durable.
     batch.after_commit.append(update_cached_bundle)
@@ -103,7 +106,8 @@ def store_retiring_ca_last_bundle(
     It is kept for as long as that CA is still trusted. It lists the next root, and it is the only
     bundle that a node can verify if it was offline during the rollover.
     """
-    previous, raw = authority.node.mesh_view.bundle, authority.node.mesh_view.bundle_bytes
+    previous = authority.node.mesh_view.bundle
+    raw = authority.node.mesh_view.bundle_bytes
     if (
         previous is not None
         and previous.pin != body.pin
@@ -143,7 +147,8 @@ def reload_saved_bundle(authority: AuthorityState) -> None:
                 EventName.ROSTER_REJECTED, detail=f"cannot decode the stored bundle: {error.detail}"
             )
         else:
-            mesh_view.bundle, mesh_view.bundle_bytes = body, raw
+            mesh_view.bundle = body
+            mesh_view.bundle_bytes = raw
             mesh_view.term = max(mesh_view.term, body.head.term)
             mesh_view.primary = find_primary_endpoint(body)
     stored_primary = authority.ledger.get_local_value(LOCAL_PRIMARY)
@@ -157,7 +162,8 @@ def reload_saved_bundle(authority: AuthorityState) -> None:
             )
             return
         if known.term >= mesh_view.term:
-            mesh_view.term, mesh_view.primary = known.term, known.endpoint
+            mesh_view.term = known.term
+            mesh_view.primary = known.endpoint
 
 
 def find_primary_endpoint(body: TrustBundleContents) -> NodeEndpoint | None:
@@ -170,11 +176,9 @@ def find_primary_endpoint(body: TrustBundleContents) -> NodeEndpoint | None:
 
 def _build_bundle_body(authority: AuthorityState, now: UnixSeconds) -> TrustBundleContents:
     node = authority.node
-    mesh, head, rollover = (
-        node.require_active_primary_role(),
-        authority.ledger.head,
-        node.rollover(),
-    )
+    mesh = node.require_active_primary_role()
+    head = authority.ledger.head
+    rollover = node.rollover()
     other_chain = () if rollover is None else get_chain_of_other_rollover_ca(rollover, mesh.pin)
     # Nodes reject a bundle that contains an expired CA certificate. The issuing certificate expires
     # before the root.
@@ -228,10 +232,8 @@ def _list_revoked_and_pre_rename_serials(
     that this node knows of but the journal lacks.
     """
     by_kind = authority.ledger.get_revoked_expiries_by_kind(valid_at)
-    renamed, revoked = (
-        by_kind.pop("outgrown"),
-        revocation_memory.list_revoked_serials_missing_from_journal(authority.node, valid_at),
-    )
+    renamed = by_kind.pop("outgrown")
+    revoked = revocation_memory.list_revoked_serials_missing_from_journal(authority.node, valid_at)
     for expiries in by_kind.values():
         revoked.update(expiries)
     if len(revoked) > revocations.BUNDLE_REVOKED_MAX:

@@ -88,7 +88,8 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
     stored = load_crls(authority.ledger)
     if not authority.node.is_active_primary or authority.keys.issuer is None:
         return stored
-    sequence, term = authority.ledger.get_last_bundle_change_sequence(), authority.ledger.term
+    sequence = authority.ledger.get_last_bundle_change_sequence()
+    term = authority.ledger.term
     signer = compute_sha256_fingerprint(authority.keys.issuer.issuing_der)
     lifetime_s, latest_expiry = _leaf_lifetime_and_latest_expiry(authority)
     if (
@@ -104,10 +105,8 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
     # bits.
     base = (term << CRL_TERM_SHIFT) + (sequence << CRL_REISSUE_BITS)
     number = max((stored.number if stored else 0) + 1, base)
-    this_update, replaced = (
-        _choose_crl_this_update(stored, now),
-        _list_recently_superseded_crls(stored, now),
-    )
+    this_update = _choose_crl_this_update(stored, now)
+    replaced = _list_recently_superseded_crls(stored, now)
     # thisUpdate is backdated, and no entry may be later. Only test certificates are dated at it.
     revoked = [
         (int(serial, 16), min(at, this_update - 1))
@@ -118,7 +117,8 @@ def get_or_sign_crls(authority: AuthorityState, batch: Batch, now: UnixSeconds) 
     next_update = UnixSeconds(
         max(now + 2 * (lifetime_s + CRL_MARGIN_S), latest_expiry + CRL_MARGIN_S)
     )
-    issuer, validity = authority.keys.issuer, (this_update, next_update)
+    issuer = authority.keys.issuer
+    validity = (this_update, next_update)
     crl = sign_crl(issuer, revoked, number=number, now=this_update, next_update=next_update)
     if len(crl) > CRL_BYTES_MAX:
         log(EventName.CRL_PUBLISHED, level="error", number=number, bytes=len(crl), served=False)
@@ -301,7 +301,8 @@ def _build_for_inactive_cas(
     Software that checks CRLs rejects a certificate if its CRL file has no CRL from that
     certificate's issuer.
     """
-    rollover, membership = authority.node.rollover(), authority.node.membership
+    rollover = authority.node.rollover()
+    membership = authority.node.membership
     if rollover is None or membership is None:
         return ()
     issuer = trust.unlock_inactive_ca_issuer(authority)

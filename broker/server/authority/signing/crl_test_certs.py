@@ -39,10 +39,8 @@ def issue_revoked_test_certificates(
         NotFoundError: The CA serves no CRL.
         ThrottledError: The caller exceeded the rate limit.
     """
-    mesh, issuer = (
-        authority.node.require_active_primary_role(),
-        authority.get_unlocked_issuer_or_raise(),
-    )
+    mesh = authority.node.require_active_primary_role()
+    issuer = authority.get_unlocked_issuer_or_raise()
     member = authorize_member(authority.node, batch, caller, request.peer)
     if not authority.core.write_limiter.try_acquire(
         ("listed", member.member_id), caller.now_ms, TEST_CERT_QUOTA
@@ -51,12 +49,14 @@ def issue_revoked_test_certificates(
             "too many requests for CRL test certificates", retry_after_ms=TEST_CERT_QUOTA.every_ms
         )
     issue.check_clock_accurate_enough_to_sign(authority, caller)
-    csr, subject = parse_csr(request.csr), issue.build_member_certificate_subject(member)
+    csr = parse_csr(request.csr)
+    subject = issue.build_member_certificate_subject(member)
     issue.check_csr_names_allowed_for_subject(mesh, csr, subject)
     crls = crl.get_or_sign_crls(authority, batch, caller.now)
     if crls is None or not crls.crl:
         raise NotFoundError("this CA does not serve a CRL", hint="on the CA, run: certmesh status")
-    pin, first = compute_sha256_fingerprint(issuer.root_der), crl.strip_reissue(crls.number)
+    pin = compute_sha256_fingerprint(issuer.root_der)
+    first = crl.strip_reissue(crls.number)
     if not is_serial_listed_in_crl(crls.crl, crl.derive_serial_of_crl_test_cert(pin, first)):
         first = crls.number  # an earlier release signed this CRL
     newest, always = (

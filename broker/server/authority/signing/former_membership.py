@@ -29,7 +29,8 @@ ARCHIVES_MAX = 4
 
 def recall_revocations(authority: AuthorityState, batch: Batch) -> None:
     """Before the first trust bundle arrives, queue the archived proofs for the primary."""
-    node, paths = authority.node, authority.paths
+    node = authority.node
+    paths = authority.paths
     memory = node.mesh_view.revocations
     if node.mesh_view.bundle is not None or memory.proofs:
         return

@@ -73,7 +73,8 @@ def build_member_certificate_subject(member: MemberRow) -> CertificateSubject:
         NameNotAllowedError: An older release gave the member an invalid name or too many SANs. The
             hint explains the fix.
     """
-    host, count = member.host, len(member.sans)
+    host = member.host
+    count = len(member.sans)
     if not is_dns_name(host):
         raise NameNotAllowedError(
             f"cannot issue a certificate for {host!r}: clients would parse the name as an IP "
@@ -200,8 +201,10 @@ def get_issuer_chain_for_leaf(
 
     This is the chain of the CA that signed it, which a rollover may have replaced since.
     """
-    issuer, rollover = authority.get_unlocked_issuer_or_raise(), authority.node.rollover()
-    root, issuing = issuer.root_der, issuer.issuing_der
+    issuer = authority.get_unlocked_issuer_or_raise()
+    rollover = authority.node.rollover()
+    root = issuer.root_der
+    issuing = issuer.issuing_der
     if rollover is not None and not was_leaf_issued_by_key_id(
         leaf, get_subject_key_identifier(issuing)
     ):
@@ -271,10 +274,8 @@ def sign_member_certificate(
             issue.
         NameNotAllowedError: The subject's names violate the policy.
     """
-    mesh, issuer = (
-        authority.node.require_active_primary_role(),
-        authority.get_unlocked_issuer_or_raise(),
-    )
+    mesh = authority.node.require_active_primary_role()
+    issuer = authority.get_unlocked_issuer_or_raise()
     check_clock_accurate_enough_to_sign(authority, caller)
     check_csr_names_allowed_for_subject(mesh, request, subject)
     reject_compromised_key(authority.ledger, request.key_hash)

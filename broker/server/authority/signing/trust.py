@@ -74,7 +74,8 @@ def read_trust_anchors_from_ledger(
     authority: AuthorityState,
 ) -> rollover_phases.TrustAnchors | None:
     """Return the trusted roots according to the ledger, or None if it lacks the root."""
-    mesh, row = authority.node.get_mesh_row(), authority.node.rollover()
+    mesh = authority.node.get_mesh_row()
+    row = authority.node.rollover()
     if mesh is None:
         return None
     if row is not None:
@@ -119,7 +120,8 @@ def sync_trusted_roots_and_ca(authority: AuthorityState, now_ms: Millis) -> bool
 
 def _get_trusted_roots_cache_key(authority: AuthorityState) -> tuple[object, ...]:
     """Return the values whose change means that the trusted roots must be synchronized."""
-    node, keys = authority.node, authority.keys
+    node = authority.node
+    keys = authority.keys
     sources = (authority.ledger.committed_head.hash, node.mesh_view.bundle_bytes)
     return (*sources, node.role, node.is_cut_off, id(keys.vault), keys.state, keys.change is None)
 
@@ -143,7 +145,8 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
     all three, and runs the hooks and probes.
     """
     node = authority.node
-    state, certificate = authority.trust, node.own_certificate
+    state = authority.trust
+    certificate = node.own_certificate
     if node.membership is None or not certificate.present:
         return False
     anchors = read_from_membership(node.membership)
@@ -175,7 +178,8 @@ def schedule_renewal_if_chain_outdated(authority: AuthorityState, now: UnixSecon
         spread_s = int(
             authority.core.random_fraction() * RENEWAL_SPREAD_HEARTBEATS * interval_ms / 1000
         )
-    state.target_pins, state.serial = trusted, certificate.serial
+    state.target_pins = trusted
+    state.serial = certificate.serial
     state.due_at = UnixSeconds(now + (RENEWAL_RETRY_S if is_retry else spread_s))
     return True
 
@@ -196,7 +200,9 @@ def unlock_inactive_ca_issuer(authority: AuthorityState) -> Issuer | None:
 
     Return None if the CA is locked or this node has not received that key.
     """
-    row, opened, vault = authority.node.rollover(), authority.keys.opened, authority.keys.vault
+    row = authority.node.rollover()
+    opened = authority.keys.opened
+    vault = authority.keys.vault
     if row is None or opened is None or vault is None:
         return None
     retiring = compute_sha256_fingerprint(vault.root) == row.pin
@@ -241,7 +247,8 @@ def _run_trust_sync_step(
 
 def _activate_ca_named_in_ledger(authority: AuthorityState) -> None:
     """Activate the CA that the ledger designates, if it is not already active on this node."""
-    mesh, vault = authority.node.get_mesh_row(), authority.get_current_vault()
+    mesh = authority.node.get_mesh_row()
+    vault = authority.get_current_vault()
     if mesh is None or vault is None or compute_sha256_fingerprint(vault.root) == mesh.pin:
         return
     target = rollover_keys.find_inactive_rollover_ca(authority, mesh.pin, vault)
@@ -266,7 +273,8 @@ def adopt_issuing_certificate_if_newer(authority: AuthorityState, issuing: bytes
         StorageError: The write failed; the current certificate is still in place.
         LedgerDamagedError: The vault on disk is unreadable.
     """
-    keys, active = authority.keys, authority.keys.vault
+    keys = authority.keys
+    active = authority.keys.vault
     if active is None or not is_renewal_of_issuing_certificate(
         issuing, active.issuing, active.root
     ):
@@ -283,7 +291,8 @@ def adopt_issuing_certificate_if_newer(authority: AuthorityState, issuing: bytes
 
 def _switch_active_ca(authority: AuthorityState, active: StoredCA, target: StoredCA) -> None:
     """Make `target` the active CA, and unlock it if the current CA is unlocked."""
-    opened, directory = authority.keys.opened, authority.paths.authority
+    opened = authority.keys.opened
+    directory = authority.paths.authority
     old_key = opened.wrapping_key if opened is not None else b""
     new_key = (
         wrapping_keys.decrypt_for_inactive_ca(target.sealed, old_key)
@@ -310,11 +319,13 @@ def _switch_active_ca(authority: AuthorityState, active: StoredCA, target: Store
     )
     authority.keys.vault = vault = activate_stored_ca(directory, target, link, rewrap)
     key = _decrypt_issuing_key(vault, new_key)
-    totp, opened_by = authority.keys.totp_secret, authority.keys.opened_by
+    totp = authority.keys.totp_secret
+    opened_by = authority.keys.opened_by
     unlock.load_unlocked_keys(
         authority, vault, replace(opened, issuing_key=key, wrapping_key=new_key)
     )
-    authority.keys.totp_secret, authority.keys.opened_by = totp, opened_by
+    authority.keys.totp_secret = totp
+    authority.keys.opened_by = opened_by
 
 
 def _lock_ca_then_try_unattended_unlock(authority: AuthorityState) -> None:
@@ -362,7 +373,8 @@ def _compute_desired_trust_anchors(
     authority: AuthorityState, current: rollover_phases.TrustAnchors
 ) -> rollover_phases.TrustAnchors | None:
     """Return the roots to trust: from the ledger on a CA node, else from the trust bundle."""
-    bundle, head = authority.node.mesh_view.bundle, authority.ledger.committed_head
+    bundle = authority.node.mesh_view.bundle
+    head = authority.ledger.committed_head
     is_bundle_newer = bundle is not None and (bundle.head.term, bundle.head.sequence) > (
         head.term,
         head.sequence,
@@ -446,7 +458,8 @@ def get_issuing_certificate_from_bundle(authority: AuthorityState) -> bytes:
 
 
 def _list_issuing_certificates_in_bundle(authority: AuthorityState) -> list[bytes]:
-    state, raw = authority.trust, authority.node.mesh_view.bundle_bytes
+    state = authority.trust
+    raw = authority.node.mesh_view.bundle_bytes
     if not raw or authority.node.mesh_view.bundle is None:
         return []
     if state.bundle is not raw:

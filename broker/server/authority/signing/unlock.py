@@ -265,11 +265,9 @@ def lock_authority(
 
 def build_ca_info_view(authority: AuthorityState) -> CAInfoView:
     """Return the CA summary that is shown to operators."""
-    vault, mesh, bounds = (
-        get_stored_ca_or_raise(authority),
-        get_mesh_row_or_raise(authority),
-        get_issuing_ca_constraints(authority),
-    )
+    vault = get_stored_ca_or_raise(authority)
+    mesh = get_mesh_row_or_raise(authority)
+    bounds = get_issuing_ca_constraints(authority)
     outside_root, outside_until = cross_certificate_status.get_signer_and_expiry(
         authority, mesh.pin
     )

@@ -80,7 +80,8 @@ def record_denied_request(
         return
     tag = type(request).__struct_config__.tag
     assert isinstance(tag, str)
-    actor, subject = _get_requester_name(caller, request, error), _get_request_target_name(request)
+    actor = _get_requester_name(caller, request, error)
+    subject = _get_request_target_name(request)
     key = (tag, actor, subject, error.code)
     by_member = not hasattr(request, "operator")
     if not _is_within_rate_limit(audit.core.error_throttle, key, caller, by_member=by_member):

@@ -35,7 +35,8 @@ def update(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
 
 def _finish_checking_restore(audit: AuditState, batch: Batch) -> None:
     """End the doubt once a host has reported its head, or record it as a gap if none does."""
-    node, ledger = audit.node, audit.ledger
+    node = audit.node
+    ledger = audit.ledger
     restored_at = gaps.get_unchecked_restore(ledger)
     if restored_at is None:
         return
@@ -118,7 +119,8 @@ def _open_for_earlier_releases(audit: AuditState, batch: Batch, now_ms: Millis) 
 
 
 def _is_in_doubt(ledger: Ledger, succession: PrimaryChange) -> bool:
-    stamp, fact = succession.stamp, succession.fact
+    stamp = succession.stamp
+    fact = succession.fact
     if fact.cause in RECOVERY_CAUSES:
         return not fact.evidence.endswith(recovery_reviews.ASSESSED)
     if not succession.is_failure:

@@ -50,7 +50,8 @@ def pick_head_to_report(audit: AuditState) -> JournalHeadPosition | None:
     A member can learn of a new term before it reaches the new primary, which needs that head to
     tell whether it has lost anything.
     """
-    newest, held = get_newest_seen_journal_head(audit), audit.head_to_report
+    newest = get_newest_seen_journal_head(audit)
+    held = audit.head_to_report
     if audit.node.role != "member" or not (held and newest and held.term < newest.term):
         audit.head_to_report = newest
     return audit.head_to_report
@@ -62,7 +63,8 @@ def mark_head_reported(audit: AuditState) -> None:
 
 def save_newest_seen_journal_head(audit: AuditState, batch: Batch, now_ms: Millis) -> None:
     """Persist the newest signed head so that it survives a restart."""
-    signed, head = audit.failover.gossip.head, _verify_gossiped_head(audit)
+    signed = audit.failover.gossip.head
+    head = _verify_gossiped_head(audit)
     if signed is None or head is None or head.hash == audit.failover.gossip.kept_hash:
         return
     if not audit.core.write_limiter.allow(LOCAL_WITNESS, now_ms, PERSIST_INTERVAL_MS):
@@ -88,7 +90,8 @@ def load_saved_journal_head(audit: AuditState) -> None:
             detail=f"rejected the stored journal head: {error.detail}",
         )
         return
-    failover.gossip.head, failover.gossip.kept_hash = signed, head.hash
+    failover.gossip.head = signed
+    failover.gossip.kept_hash = head.hash
     failover.gossip.head_version = JournalTermAndSequence(head.term, head.sequence)
 
 
@@ -121,7 +124,8 @@ def record_lasting_mismatches(audit: AuditState, batch: Batch, now_ms: Millis) -
     """Record journal head mismatches that outlasted the grace period. Called on each tick."""
     if not audit.node.is_active_primary:
         return
-    tracker, grace_ms = audit.witnesses, MISMATCH_GRACE_PERIODS * audit.settings.failover.grace.ms
+    tracker = audit.witnesses
+    grace_ms = MISMATCH_GRACE_PERIODS * audit.settings.failover.grace.ms
     for mismatch in tracker.list_confirmed_mismatches():
         if mismatch.head.term < audit.ledger.term:
             _open_gap(audit, batch, mismatch)

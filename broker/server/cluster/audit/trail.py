@@ -73,7 +73,8 @@ def verify_audit_hash_chain(
         BusyError: Another verification is in progress.
     """
     core = audit.core
-    settings, paths = audit.settings, audit.paths
+    settings = audit.settings
+    paths = audit.paths
 
     def send_verification_reply(_batch: Batch, outcome: object) -> None:
         core.resolve_deferred_reply(

@@ -57,7 +57,8 @@ def is_affordable(urgency: Urgency, spent: tuple[WrittenCopy, ...], now: int) ->
     """
     if not spent or now < spent[-1].at:  # the clock may have been set back
         return True
-    age_s, size_bytes = now - spent[-1].at, spent[-1].size_bytes
+    age_s = now - spent[-1].at
+    size_bytes = spent[-1].size_bytes
     if age_s >= DAY_S * max(1, size_bytes / DAILY_BUDGET_BYTES):
         return True
     used = sum(one.size_bytes for one in list_recent(spent, now))

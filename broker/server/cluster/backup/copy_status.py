@@ -76,7 +76,8 @@ def _require_eligible(node: NodeState, host: str) -> str:
 
 def describe(backups: BackupState, now: UnixSeconds) -> wire.BackupCopies:
     """Return the primary's view of the copies, the keepers first."""
-    node, mode = backups.node, backups.ledger.get_backup_copies_setting().mode
+    node = backups.node
+    mode = backups.ledger.get_backup_copies_setting().mode
     current = sorted(member.host for member in keepers.list_current(backups))
     hosts = [*current, *sorted(held_copies.list_held(node).keys() - current)]
     offered = fresh_copy.get_offered(backups)

@@ -30,10 +30,14 @@ from broker.wire.codec import decode_untagged_struct, encode_untagged_struct
 
 LENGTH_BYTES = 4
 ENTRY_HEADER_BYTES_MAX = 4096
-LEDGER, MEMBERSHIP, SETTINGS, AUTHORITY = "ledger.db", "membership.json", "certmesh.toml", "ca"
+LEDGER = "ledger.db"
+MEMBERSHIP = "membership.json"
+SETTINGS = "certmesh.toml"
+AUTHORITY = "ca"
 ARCHIVE = "ledger.archive"
 """Archived journal rows. Absent from backups of new meshes and of earlier releases."""
-STAGED_PREFIX, STAGED_SUFFIX = ".", ".new"
+STAGED_PREFIX = "."
+STAGED_SUFFIX = ".new"
 WORKDIR_PREFIX = "backup.new-"
 _ALLOWED_ENTRY_NAMES = re.compile(
     r"(?:ledger\.(?:db|archive)|membership\.json|certmesh\.toml"
@@ -285,7 +289,8 @@ def _read_entry_header(stream: DecryptingReader) -> BackupEntryHeader:
 
 
 def _extract_entry(stream: DecryptingReader, entry: BackupEntryHeader, target: Path) -> None:
-    digest, remaining = hashlib.sha256(), entry.size
+    digest = hashlib.sha256()
+    remaining = entry.size
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
     with os.fdopen(os.open(target, flags, FILE_MODE), "wb") as file:
         while remaining:

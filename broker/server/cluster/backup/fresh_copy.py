@@ -52,7 +52,8 @@ def load(backups: BackupState) -> None:
 
 def get_offered(backups: BackupState) -> HeldCopy | None:
     """Return the newest copy, unless it is gone or belongs to another kit, CA or history."""
-    saved, mesh = backups.copies.saved, backups.node.get_mesh_row()
+    saved = backups.copies.saved
+    mesh = backups.node.get_mesh_row()
     copy = saved.offered
     if copy is None or mesh is None:
         return None
@@ -67,7 +68,8 @@ def run_periodic_tasks(
     backups: BackupState, batch: Batch, now_ms: Millis, now: UnixSeconds
 ) -> None:
     """Choose the keepers, and start a new copy if one is due."""
-    copies, node = backups.copies, backups.node
+    copies = backups.copies
+    node = backups.node
     if copies.running or now_ms < copies.next_check_ms:
         return
     copies.next_check_ms = now_ms + CHECK_INTERVAL_MS
@@ -141,7 +143,8 @@ def _classify_certificate(backups: BackupState, issued: GuestCertificateIssued) 
 
 def _hash_keys(backups: BackupState) -> str:
     """Hash the encrypted keys of the active and the inactive CAs, which are not in the journal."""
-    paths, digest = backups.paths, hashlib.sha256()
+    paths = backups.paths
+    digest = hashlib.sha256()
     for path in sorted(paths.data.glob(f"{paths.authority.name}*/keys.sealed")):
         with suppress(OSError):  # the backup reports an unreadable file
             digest.update(path.read_bytes())
@@ -161,7 +164,8 @@ def _hash_setup(backups: BackupState) -> str:
 
 
 def _is_due(backups: BackupState, now: UnixSeconds) -> bool:
-    offered, saved = get_offered(backups), backups.copies.saved
+    offered = get_offered(backups)
+    saved = backups.copies.saved
     if offered is None:
         return True  # the keepers' copies may be useless now, so this ignores the budget
     urgency = find_urgency(backups, offered)
@@ -186,7 +190,8 @@ def _sign(backups: BackupState, keys: str, setup: str, _batch: Batch, outcome: o
     if not isinstance(outcome, file.StagedBackup):
         _record_failure(backups, outcome)
         return
-    issuer, header = backups.authority.keys.issuer, backup_format.decode_header(outcome.header)
+    issuer = backups.authority.keys.issuer
+    header = backup_format.decode_header(outcome.header)
     if issuer is None or issuer.issuing_der != header.issuing:
         Path(outcome.staged).unlink(missing_ok=True)
         _record_failure(backups, errors.BusyError("the CA was locked or replaced meanwhile"))

@@ -73,11 +73,10 @@ def list_backups(
 ) -> DeferredReply:
     """List the backups in the configured directory, reading them in a background thread."""
     core = backups.core
-    directory, every_s = schedule.get_backup_directory(backups), backups.settings.backup.every.s
-    next_at, membership = (
-        schedule.get_next_backup_time(backups, caller.now),
-        backups.node.membership,
-    )
+    directory = schedule.get_backup_directory(backups)
+    every_s = backups.settings.backup.every.s
+    next_at = schedule.get_next_backup_time(backups, caller.now)
+    membership = backups.node.membership
     mesh_identity = (membership.mesh_id, membership.pin) if membership is not None else ("", "")
     kit_id = schedule.get_kit_id(backups)
 
@@ -147,7 +146,9 @@ def record_member_bundle_after_restore(
     Raises:
         BundleRejectedError: Verification failed.
     """
-    failover, host, body = backups.failover, request.host, None
+    failover = backups.failover
+    host = request.host
+    body = None
     try:
         if request.bundle:
             body = verify_trust_bundle_from_peer(backups.authority, request.bundle, caller.now)

@@ -58,7 +58,8 @@ def follow_copy_offer(
     backups: BackupState, _batch: Batch, caller: Caller, request: ReportCopyOffer
 ) -> CopyDownloadPlan:
     """Start or resume the download of the offered backup, or delete the superseded copies."""
-    keeper, offer = backups.keeper, request.offer
+    keeper = backups.keeper
+    offer = request.offer
     primary = backups.node.get_remote_primary_endpoint()
     if primary is None or primary.host != request.host:
         return CopyDownloadPlan()
@@ -131,7 +132,8 @@ def _append(directory: Path, download: Download, data: bytes) -> None:
 
 
 def _commit_in_background(backups: BackupState, download: Download) -> None:
-    membership, offer = backups.node.membership, download.offer
+    membership = backups.node.membership
+    offer = download.offer
     assert membership is not None, "only a member of a mesh has a primary"
     pins = trust.get_root_fingerprints(trust.read_from_membership(membership))
 
@@ -186,7 +188,8 @@ def _report_failure(backups: BackupState, detail: str) -> None:
 
 
 def _update_report(backups: BackupState) -> None:
-    keeper, membership = backups.keeper, backups.node.membership
+    keeper = backups.keeper
+    membership = backups.node.membership
     listing = copy_store.list_files(backups.paths.kept_backups)
     if listing != keeper.listing and membership is not None:
         keeper.listing = listing

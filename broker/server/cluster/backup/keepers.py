@@ -32,7 +32,8 @@ def find_obstacle(node: NodeState, member: MemberRow) -> str:
 
 def list_current(backups: BackupState) -> list[MemberRow]:
     """Return the keepers according to the setting and the roster as they are now."""
-    setting, saved = backups.ledger.get_backup_copies_setting(), backups.copies.saved
+    setting = backups.ledger.get_backup_copies_setting()
+    saved = backups.copies.saved
     if setting.mode != "auto":
         return _list_eligible(backups.node, setting.member_ids)
     return _list_eligible(backups.node, saved.keepers if saved.term == backups.node.term else ())
@@ -45,7 +46,8 @@ def record_uptime(backups: BackupState, member_id: str, now: UnixSeconds) -> Non
 
 def choose(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> tuple[str, ...]:
     """Return the member IDs of the keepers, with vacancies filled if the choice is automatic."""
-    node, copies = backups.node, backups.copies
+    node = backups.node
+    copies = backups.copies
     timeout_s = presence.compute_heartbeat_timeout_s(node)
     copies.uptimes = {key: up for key, up in copies.uptimes.items() if now - up.until <= timeout_s}
     current = [member.member_id for member in list_current(backups)]
@@ -65,7 +67,8 @@ def choose(backups: BackupState, now_ms: Millis, now: UnixSeconds) -> tuple[str,
 def _choose_unowned(
     backups: BackupState, role: entrusted_hosts.Role, now_ms: Millis, now: UnixSeconds
 ) -> list[str]:
-    node, copies = backups.node, backups.copies
+    node = backups.node
+    copies = backups.copies
     chosen = [key for key in role.incumbents if not entrusted_hosts.is_owned(node, key)]
     absent = [key for key in chosen if entrusted_hosts.is_long_absent(node, key, now)]
     if len(chosen) == KEEPERS_MAX and not absent:
@@ -89,7 +92,8 @@ def _choose_unowned(
 
 
 def _has_newest_copy(backups: BackupState, member_id: str) -> bool:
-    offered, report = backups.copies.saved.offered, held_copies.get_report(backups.node, member_id)
+    offered = backups.copies.saved.offered
+    report = held_copies.get_report(backups.node, member_id)
     return offered is not None and any(one.digest == offered.digest for one in report.held)
 
 

@@ -104,7 +104,8 @@ def get_last_backup_time(backups: BackupState) -> UnixSeconds | None:
 
 def get_next_backup_time(backups: BackupState, now: UnixSeconds) -> UnixSeconds | None:
     """Return when the next backup is due (`now` if overdue), or None if none is scheduled."""
-    every_s, last = backups.settings.backup.every.s, _load_last_backup(backups)
+    every_s = backups.settings.backup.every.s
+    last = _load_last_backup(backups)
     if not every_s or not _can_back_up(backups):
         return None
     if (
@@ -126,7 +127,8 @@ def get_backup_directory(backups: BackupState) -> Path:
 
 def build_backup_warning(backups: BackupState, now: UnixSeconds) -> Problem | None:
     """Return a warning about this node's backups, if there is one."""
-    every_s, last = backups.settings.backup.every.s, _load_last_backup(backups)
+    every_s = backups.settings.backup.every.s
+    last = _load_last_backup(backups)
     if not _can_back_up(backups):
         return None
     if (error := find_kit_error(backups)) is not None:
@@ -328,7 +330,8 @@ def _finalize_backup(
 
 def _get_trusted_ca_fingerprints(backups: BackupState) -> tuple[Hex, ...]:
     """Return the root fingerprint of the active CA, then that of the retiring CA, if any."""
-    mesh, row = backups.node.get_mesh_row(), backups.node.rollover()
+    mesh = backups.node.get_mesh_row()
+    row = backups.node.rollover()
     if mesh is None:
         return ()
     is_retiring = row is not None and row.phase == "switched"
@@ -374,7 +377,8 @@ def _have_trusted_cas_changed_since(backups: BackupState, last: LastScheduledBac
 
     Restoring a backup from before a retirement would make members trust the retired CA again.
     """
-    vault, trusted = backups.authority.keys.vault, _get_trusted_ca_fingerprints(backups)
+    vault = backups.authority.keys.vault
+    trusted = _get_trusted_ca_fingerprints(backups)
     if vault is None or compute_sha256_fingerprint(vault.root) not in trusted[:1]:
         return False  # the vault has not caught up with the journal yet
     if not last.trusted:
@@ -386,7 +390,8 @@ def _prune_backups(newest: Path, keep: int) -> tuple[str, ...]:
     """Delete all but the newest `keep` backups of this node. 0 keeps all."""
     if not keep:
         return ()
-    series, origin = newest.name.rpartition("-")[0], _read_backup_mesh_id_and_host(newest)
+    series = newest.name.rpartition("-")[0]
+    origin = _read_backup_mesh_id_and_host(newest)
     # Nodes may share the directory, and one host name may be a prefix of another.
     paths = [
         path
@@ -414,7 +419,8 @@ def describe_backup(path: Path, mesh_id: Hex = "", pin: Hex = "") -> backup.Back
     If the backup belongs to `mesh_id`, also check that it contains the active CA, identified by
     `pin`.
     """
-    name, size = path.name, path.stat().st_size
+    name = path.name
+    size = path.stat().st_size
     try:
         signed, body_size = file.read_signed_trailer(path)
         header = backup_format.decode_header(signed.header)

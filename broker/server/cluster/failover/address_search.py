@@ -33,10 +33,8 @@ ANNOUNCED_PRIMARIES_MAX = 4
 
 def list_known_endpoints(failover: FailoverState) -> tuple[NodeEndpoint, ...]:
     """Return the other key holders. The addresses that the primary last reported come first."""
-    holders, primary = (
-        failover.node.get_other_key_holder_endpoints(),
-        failover.node.mesh_view.primary,
-    )
+    holders = failover.node.get_other_key_holder_endpoints()
+    primary = failover.node.mesh_view.primary
     if primary is not None and (listed := holders.get(primary.host)):
         addresses = tuple(dict.fromkeys((*primary.addresses, *listed.addresses)))
         holders[primary.host] = replace(listed, addresses=addresses[:ADDRESSES_MAX])
@@ -102,7 +100,8 @@ def list_probe_candidates(
 
 def record_lead(failover: FailoverState, host: str, addresses: Iterable[str], *, by: str) -> None:
     """Remember where the key holder `by` says that `host` is, or where `host` called from."""
-    leads, holders = failover.address_leads, failover.node.get_other_key_holder_endpoints()
+    leads = failover.address_leads
+    holders = failover.node.get_other_key_holder_endpoints()
     leads[host, by] = tuple(filter(is_routable, addresses))[:ADDRESSES_MAX]
     for pair in [pair for pair in leads if not holders.keys() >= set(pair)]:
         del leads[pair]

@@ -91,7 +91,8 @@ def record_bundle(
     now_ms: Millis,
 ) -> None:
     """Stop if a verified trust bundle, which came from the host `source`, revokes this node."""
-    node, (raw, body) = failover.node, bundle
+    node = failover.node
+    (raw, body) = bundle
     if node.membership is None or node.role == "member" or failover.overruled:
         return
     own_id = node.membership.member_id

@@ -83,11 +83,9 @@ def verify_signed_renewal_authorization(
 
 def store_signed_heartbeats(failover: FailoverState, gossip: wire.SignedStatementGossip) -> None:
     """Store the signed form of the heartbeats that the election accepted, for relaying."""
-    verifier, election, state = (
-        failover.gossip.verifier,
-        failover.node.election,
-        failover.gossip,
-    )
+    verifier = failover.gossip.verifier
+    election = failover.node.election
+    state = failover.gossip
     if verifier is None or election is None:
         return
     for signed in gossip.beats:
@@ -116,7 +114,8 @@ def _list_signed_heartbeats_to_relay(
     failover: FailoverState,
 ) -> tuple[wire.SignedPrimaryHeartbeat, ...]:
     """Return this node's own leader heartbeat, then other primaries', newest term first."""
-    election, signed = failover.node.election, failover.gossip.signed
+    election = failover.node.election
+    signed = failover.gossip.signed
     if election is None:
         return ()
 
@@ -133,11 +132,9 @@ def sign_next_leader_heartbeat(
 ) -> wire.PrimaryHeartbeat:
     """Sign and store this primary's next leader heartbeat."""
     node = failover.node
-    issuer, election, membership = (
-        failover.authority.keys.issuer,
-        node.election,
-        node.membership,
-    )
+    issuer = failover.authority.keys.issuer
+    election = node.election
+    membership = node.membership
     assert issuer is not None
     assert election is not None
     assert membership is not None
@@ -199,7 +196,8 @@ def sign_journal_head(
 def get_newest_replicated_sequence(failover: FailoverState, now_ms: Millis) -> int:
     """Return the newest journal sequence number durable on a live standby, else the local one."""
     node = failover.node
-    local_sequence, followers = failover.ledger.committed_head.sequence, node.followers
+    local_sequence = failover.ledger.committed_head.sequence
+    followers = node.followers
     if followers is None or failover.ledger.is_shared:
         return local_sequence
     since_ms = Millis(now_ms - failover.settings.failover.grace.ms)
@@ -220,7 +218,8 @@ def _get_ca_statement_verifier(failover: FailoverState) -> StatementVerifier | N
 
     Their certificates come from the CA key directory, the journal and the trust bundle.
     """
-    state, membership = failover.gossip, failover.node.membership
+    state = failover.gossip
+    membership = failover.node.membership
     if membership is None:
         return None
     issuing = list_trusted_issuing_certs(failover.authority)
@@ -228,7 +227,8 @@ def _get_ca_statement_verifier(failover: FailoverState) -> StatementVerifier | N
         return None
     if state.verifier is None or issuing != state.issuing:
         statements = StatementVerifier(issuing[0], membership.mesh_id, *issuing[1:])
-        state.verifier, state.issuing = statements, issuing
+        state.verifier = statements
+        state.issuing = issuing
         _drop_signed_by_retired_keys(state, statements)
     return state.verifier
 
@@ -244,7 +244,8 @@ def _drop_signed_by_retired_keys(state: GossipState, verifier: StatementVerifier
         if state.head is not None:
             verifier.verify_journal_head(state.head)
     except ClaimRejectedError:
-        state.head, state.published = None, (0, "")
+        state.head = None
+        state.published = (0, "")
 
 
 def _verify_and_store_peer_journal_head(
@@ -261,9 +262,11 @@ def _verify_and_store_peer_journal_head(
     except ClaimRejectedError as error:
         _log_rejected_signed_statement(failover, sender, now_ms, error)
         return None
-    version, state = JournalTermAndSequence(head.term, head.sequence), failover.gossip
+    version = JournalTermAndSequence(head.term, head.sequence)
+    state = failover.gossip
     if version > state.head_version and not failover.node.is_active_primary:
-        state.head, state.head_version = signed, version
+        state.head = signed
+        state.head_version = version
     return version
 
 

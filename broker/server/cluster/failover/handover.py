@@ -53,7 +53,8 @@ def has_prolonged_write_failure(failover: FailoverState, now_ms: Millis) -> bool
 
 def list_ready_standbys(failover: FailoverState, now_ms: Millis) -> list[str]:
     """Return the standbys that are replicating, promotable and reachable, in rank order."""
-    followers, election = failover.node.followers, failover.node.election
+    followers = failover.node.followers
+    election = failover.node.election
     if followers is None or election is None:
         return []
     since_ms = Millis(now_ms - failover.settings.failover.grace.ms)
@@ -120,7 +121,8 @@ def finish_handover(failover: FailoverState, batch: Batch, now_ms: Millis) -> No
 
 def _find_successor(failover: FailoverState, now_ms: Millis) -> str:
     """Return the standby that this node can hand over to now, or ""."""
-    node, election = failover.node, failover.node.election
+    node = failover.node
+    election = failover.node.election
     if election is None or not node.is_active_primary:
         return ""
     if election.write_blocker(node.get_election_inputs(), now_ms):
@@ -147,7 +149,8 @@ def prepare_for_shutdown(failover: FailoverState, batch: Batch, now_ms: Millis) 
     This runs when supervisord begins to shut down. The failover worker, which it stops after all
     other workers, is woken to deliver the role report.
     """
-    node, election = failover.node, failover.node.election
+    node = failover.node
+    election = failover.node.election
     if not node.shutdown:
         is_restart = restart_note.take(failover.paths)
         keeps_role = is_restart and not _find_successor_for_restart(failover, now_ms)

@@ -51,7 +51,8 @@ def schedule_fetches_for_takeover(
     OCSP reports nothing as good while a fetch is pending. A forced takeover can come before the
     heartbeat that would show such a member, so it asks all that run continuously.
     """
-    ledger, presences = failover.ledger, failover.node.presence
+    ledger = failover.ledger
+    presences = failover.node.presence
     for member_id in () if ledger.is_shared else presences.ids():
         presence = presences.get(member_id)
         assert presence is not None
@@ -81,7 +82,8 @@ def require_bundle_fetched(
     Raises:
         BusyError: The member's bundle has to be fetched first.
     """
-    presence, restore = failover.node.presence.get(member.member_id), failover.restored
+    presence = failover.node.presence.get(member.member_id)
+    restore = failover.restored
     is_unseen = presence is None or (
         version > (presence.bundle_term, presence.bundle_sequence)
         and now - presence.seen_at > compute_heartbeat_timeout_s(failover.node)

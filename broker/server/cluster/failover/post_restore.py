@@ -167,7 +167,8 @@ def _add_candidates(failover: FailoverState, endpoint: NodeEndpoint, failures: i
     """
     if not failures:
         return endpoint
-    known, found = endpoint.addresses, address_search.list_other_addresses(failover, endpoint)
+    known = endpoint.addresses
+    found = address_search.list_other_addresses(failover, endpoint)
     found = found[: address_search.CANDIDATES_MAX]
     return replace(endpoint, addresses=found + known if failures % 2 else known + found)
 
@@ -195,7 +196,8 @@ def record_poll_answer(
 
 
 def _save_marker(batch: Batch, restore: RestoreProgress, mark: RestoreMarker) -> None:
-    before, restore.mark = restore.mark, mark
+    before = restore.mark
+    restore.mark = mark
     if mark.settled or not restore.is_reclaim:
         batch.set_node_local_value(LOCAL_RESTORED, encode_untagged_struct(mark))
     batch.on_rollback.append(lambda: setattr(restore, "mark", before))
@@ -208,7 +210,8 @@ def _adopt_bundle_if_newer(
     if mark.rolled_back:
         return  # the recovery may be canceled, and then the node goes on with its own roster
     if known is None or get_bundle_version(body) > get_bundle_version(known):
-        failover.node.mesh_view.bundle, failover.node.mesh_view.bundle_bytes = body, raw
+        failover.node.mesh_view.bundle = body
+        failover.node.mesh_view.bundle_bytes = raw
 
 
 def record_poll_failure(failover: FailoverState, host: Host) -> None:
@@ -246,10 +249,13 @@ def resume_as_primary_if_poll_allows(failover: FailoverState, batch: Batch, now_
 
 def resume_as_primary(failover: FailoverState, batch: Batch, actor: str, now_ms: Millis) -> None:
     """Resume as primary: commit the new term, the poll result and all revocations together."""
-    restore, election = failover.restored, failover.node.election
+    restore = failover.restored
+    election = failover.node.election
     assert restore is not None
     assert election is not None
-    poll, node, rolled_back = restore.poll, failover.node, restore.mark.rolled_back
+    poll = restore.poll
+    node = failover.node
+    rolled_back = restore.mark.rolled_back
     step = 1 if rolled_back else RESTORE_TERM_STEP
     term = max(election.highest_term, poll.newest.term, restore.mark.term) + step
     gap = _describe_member_poll_result(restore)
@@ -390,7 +396,8 @@ def _mark_restore_complete(
     failover: FailoverState, batch: Batch, restore: RestoreProgress, term: int
 ) -> None:
     """Mark the restore as complete, in the same transaction as the promotion."""
-    before, membership = restore.mark, failover.node.membership
+    before = restore.mark
+    membership = failover.node.membership
     assert membership is not None
     mark = replace(
         before,
@@ -411,7 +418,8 @@ def _mark_restore_complete(
 
 
 def _describe_member_poll_result(restore: RestoreProgress) -> str:
-    poll, mark = restore.poll, restore.mark
+    poll = restore.poll
+    mark = restore.mark
     lost = max(0, poll.newest.sequence - poll.own.sequence)
     answered = poll.polled_host_count - len(poll.unresponsive_hosts)
     text = f"{answered} of {format_count(poll.polled_host_count, 'host')} answered"

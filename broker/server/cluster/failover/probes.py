@@ -135,7 +135,8 @@ def _learn_of_restored_primary(
 
     A restored primary has a new identity, which a standby on the old database never learns.
     """
-    node, claim = failover.node, request.claim
+    node = failover.node
+    claim = request.claim
     if failover.ledger.is_shared and claim.serving and claim.term >= node.term:
         observation = verify_peer_heartbeats_and_journal_head(
             failover, caller.now_ms, request.peer.host, request.gossip
@@ -226,10 +227,8 @@ def build_own_role_report(failover: FailoverState, now_ms: Millis) -> KeyHolderR
     election = node.election
     if election is None or node.role not in {"primary", "standby"}:
         return None
-    head, reason = (
-        failover.ledger.head,
-        election.explain_unready_standby(node.get_election_inputs()),
-    )
+    head = failover.ledger.head
+    reason = election.explain_unready_standby(node.get_election_inputs())
     standby = node.role == "standby"
     if is_offline := failover.ledger.is_offline:
         detail = failover.core.storage.detail if failover.core.storage else "the connection ended"
@@ -269,10 +268,8 @@ def _build_mdns_announcement(failover: FailoverState) -> wire.MDNSAnnouncement |
     )
     if mesh is None or not ready:
         return None
-    endpoint, label = (
-        endpoints.build_local_endpoint(node, mesh.domain),
-        mdns_name.build_mdns_service_label(node.host, mesh.mesh_id),
-    )
+    endpoint = endpoints.build_local_endpoint(node, mesh.domain)
+    label = mdns_name.build_mdns_service_label(node.host, mesh.mesh_id)
     return wire.MDNSAnnouncement(
         instance=label,
         port=endpoint.enroll_port,

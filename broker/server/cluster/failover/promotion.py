@@ -125,7 +125,8 @@ def _describe_primary(election: Election, host: str, now_ms: Millis, *, is_force
 def _overrule_fence(
     failover: FailoverState, batch: Batch, caller: Caller, request: PromoteNode
 ) -> PromotionAnswer:
-    node, reason = failover.node, failover.node.explain_fence()
+    node = failover.node
+    reason = failover.node.explain_fence()
     if node.is_replaced and not node.ledger.is_shared:
         # Ignoring the successor would lose its revocations, and it would win again on its return.
         raise WithheldError(
@@ -167,12 +168,14 @@ def _promote_restored_node(
 
     `force` neither overrides a later primary that answers nor skips the poll.
     """
-    restore, election = failover.restored, failover.node.election
+    restore = failover.restored
+    election = failover.node.election
     assert restore is not None
     assert election is not None
     if failover.reclaim is not None:
         raise BusyError("another command is taking the role back", retry_after_ms=5_000)
-    verdict, detail = restore.poll.decision_on_resuming_as_primary, restore.poll.status_text
+    verdict = restore.poll.decision_on_resuming_as_primary
+    detail = restore.poll.status_text
     if verdict in {"asking", "led"} or not request.force:
         hint = (
             ("wait until all members have been polled")

@@ -47,7 +47,8 @@ def update_probe_history(
     failover: FailoverState, sightings: Iterable[PeerProbeResult], now_ms: Millis
 ) -> None:
     """Update each key holder's probe history from one round of probe results."""
-    holders, histories = failover.node.get_other_key_holder_endpoints(), failover.probe_history
+    holders = failover.node.get_other_key_holder_endpoints()
+    histories = failover.probe_history
     for host in [host for host in histories if host not in holders]:
         del histories[host]
     for probe in sightings:
@@ -108,10 +109,8 @@ def record_hosts_caller_cannot_reach(
     failover: FailoverState, caller: str, missed: Iterable[str], now_ms: Millis
 ) -> None:
     """Record which key holders `caller` reports as unreachable."""
-    holders, timeout_ms = (
-        failover.node.get_other_key_holder_endpoints(),
-        _get_member_heartbeat_timeout_ms(failover),
-    )
+    holders = failover.node.get_other_key_holder_endpoints()
+    timeout_ms = _get_member_heartbeat_timeout_ms(failover)
     for host in [host for host in failover.unreachable_reports if host not in holders]:
         del failover.unreachable_reports[host]
     for reports in failover.unreachable_reports.values():
@@ -135,10 +134,8 @@ def list_nodes_unable_to_reach_host(
     Brief failures are ignored, because a node that has just woken up reports every peer as
     unreachable.
     """
-    timeout_ms, reports = (
-        _get_member_heartbeat_timeout_ms(failover),
-        failover.unreachable_reports.get(host, {}),
-    )
+    timeout_ms = _get_member_heartbeat_timeout_ms(failover)
+    reports = failover.unreachable_reports.get(host, {})
     return tuple(
         sorted(
             caller
@@ -150,7 +147,8 @@ def list_nodes_unable_to_reach_host(
 
 def build_last_member_contact_report(failover: FailoverState, now_ms: Millis) -> LastMemberContact:
     """Report when a plain member last contacted this key holder."""
-    inbound, holders = failover.member_contacts, failover.node.get_other_key_holder_endpoints()
+    inbound = failover.member_contacts
+    holders = failover.node.get_other_key_holder_endpoints()
     member_contacts_ms = (
         at_ms for host, at_ms in reversed(inbound.callers.items()) if host not in holders
     )
@@ -175,10 +173,8 @@ def find_standby_problem(
     failover: FailoverState, host: str, now_ms: Millis
 ) -> StandbyProblem | None:
     """Return why a standby cannot take over although it reports being ready, or None."""
-    history, endpoint = (
-        failover.probe_history.get(host),
-        failover.node.get_other_key_holder_endpoints().get(host),
-    )
+    history = failover.probe_history.get(host)
+    endpoint = failover.node.get_other_key_holder_endpoints().get(host)
     if history is None or endpoint is None or _failed_before_first_report(failover, host, history):
         return StandbyProblem("unready", "it has not been probed yet")
     if reason := _probe_failure_reason(failover, host):
@@ -193,7 +189,8 @@ def explain_faulty_standby(failover: FailoverState, host: str, now_ms: Millis) -
 
     It may still send heartbeats, so it would otherwise be judged by its last report.
     """
-    history, election = failover.probe_history.get(host), failover.node.election
+    history = failover.probe_history.get(host)
+    election = failover.node.election
     if history is None or history.fault_ms is None or election is None:
         return ""
     is_lasting = now_ms - history.fault_ms >= election.config.timing.suspect_primary_after_ms
@@ -218,17 +215,13 @@ def _probe_failure_reason(failover: FailoverState, host: str) -> str:
     Its probes must have failed for the suspicion interval while it kept contacting this node. A
     host that is switched off is merely offline, and opening a port would not help.
     """
-    history, endpoint = (
-        failover.probe_history.get(host),
-        failover.node.get_other_key_holder_endpoints().get(host),
-    )
+    history = failover.probe_history.get(host)
+    endpoint = failover.node.get_other_key_holder_endpoints().get(host)
     election = failover.node.election
     if history is None or endpoint is None or not history.error or election is None:
         return ""
-    last_contact_ms, excused_ms = (
-        election.contacts.get_last_contact_time_ms(host),
-        history.excused_ms,
-    )
+    last_contact_ms = election.contacts.get_last_contact_time_ms(host)
+    excused_ms = history.excused_ms
     if last_contact_ms is None or _has_stopped_since(failover, host, history):
         return ""
     if (
@@ -243,7 +236,8 @@ def _probe_failure_reason(failover: FailoverState, host: str) -> str:
 
 def find_unreachable_standbys(failover: FailoverState, now_ms: Millis) -> dict[str, str]:
     """Map each standby that has been unreachable for a grace period to the reason."""
-    election, grace_ms = failover.node.election, failover.settings.failover.grace.ms
+    election = failover.node.election
+    grace_ms = failover.settings.failover.grace.ms
     reasons: dict[str, str] = {}
     if election is None:
         return reasons
@@ -290,14 +284,13 @@ def _detect_members_cannot_reach_standby(
 
     Comparing the two avoids false alarms, because a sleeping member contacts neither.
     """
-    claim, local = (
-        failover.role_reports.get(host),
-        build_last_member_contact_report(failover, now_ms),
-    )
+    claim = failover.role_reports.get(host)
+    local = build_last_member_contact_report(failover, now_ms)
     timeout_ms = _get_member_heartbeat_timeout_ms(failover)
     if claim is None or claim.visit is None or not local.came or local.ago_ms > timeout_ms:
         return None
-    remote, members_active_ms = claim.visit, now_ms - failover.member_contacts.continuous_since_ms
+    remote = claim.visit
+    members_active_ms = now_ms - failover.member_contacts.continuous_since_ms
     if min(remote.ago_ms, members_active_ms) > local.ago_ms + timeout_ms:
         reason = f"{failover.node.host} can reach it, but no other member can"
         return StandbyProblem(

@@ -35,7 +35,8 @@ from broker.wire.signed_statements import JournalHeadPosition
 ASSESSED = "; checked for a gap"
 """Ends the evidence of a restore or a rollback, unless its release recorded no gaps."""
 ITEMS_LISTED_MAX = 12
-TEXT_LENGTH_MAX, SUMMARY_LENGTH_MAX = 600, 1_000
+TEXT_LENGTH_MAX = 600
+SUMMARY_LENGTH_MAX = 1_000
 _REVOKE_UNLISTED = (
     "certificates issued in the lost period are not listed; to revoke one: "
     "certmesh cert revoke FILE"
@@ -127,10 +128,12 @@ def open_for_revocations(
     if len(recovered) > ITEMS_LISTED_MAX:
         kept += " (see certmesh audit show)"
     review_id = hashlib.sha256(f"{rule} {ledger.head.hash}".encode()).hexdigest()[:32]
-    kept, lost = truncate(kept, TEXT_LENGTH_MAX), truncate(lost, TEXT_LENGTH_MAX)
+    kept = truncate(kept, TEXT_LENGTH_MAX)
+    lost = truncate(lost, TEXT_LENGTH_MAX)
     record = MergeConflict(review_id, rule, node.host, kept, lost)
     if unplanned := [one for one in former_primaries.list_successions(ledger) if one.is_unplanned]:
-        gap, gap_id = gaps.measure(ledger, unplanned[-1], head), gaps.make_id(unplanned[-1])
+        gap = gaps.measure(ledger, unplanned[-1], head)
+        gap_id = gaps.make_id(unplanned[-1])
         if not ledger.has_review(gap_id):
             record = replace(record, review_id=gap_id)
         if (earlier := ledger.find_open_gap(gap_id)) and earlier.rule == GAP_RULE:
@@ -196,7 +199,8 @@ def iter_copy_advice(node: NodeState, row: ReviewRow) -> Iterator[str]:
         succession = former_primaries.find_succession(node.ledger, copy.term)
         if succession is None or succession.stamp.at != gap.end_at:
             continue
-        made, path = format_rfc3339(copy.created_at), truncate(copy.path, TEXT_LENGTH_MAX)
+        made = format_rfc3339(copy.created_at)
+        path = truncate(copy.path, TEXT_LENGTH_MAX)
         if copy.term in terms:
             yield (
                 f"{host} has a newer copy, from {made}; restoring it brings its changes back, "

@@ -38,7 +38,8 @@ def list_replaced(node: NodeState) -> dict[str, NodeEndpoint]:
 
 def _list_given_up(ledger: Ledger) -> list[MemberRow]:
     """Return the identities that restores gave up and whose CA is still trusted, latest first."""
-    mesh, running = ledger.mesh(), ledger.rollover()
+    mesh = ledger.mesh()
+    running = ledger.rollover()
     assert mesh is not None
     origin = ledger.find_rollover_by_new_root_pin(running.retiring_pin if running else mesh.pin)
     created = origin.sequence if origin else 0

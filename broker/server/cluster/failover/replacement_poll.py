@@ -39,13 +39,17 @@ from broker.wire.events import RosterSyncRequested
 from broker.wire.node import NodeEndpoint
 from broker.wire.roster import TrustBundleContents
 
-FAST_PERIOD_MS, SLOW_PERIOD_MS = 10_000, 60_000
+FAST_PERIOD_MS = 10_000
+SLOW_PERIOD_MS = 60_000
 BOOTING_MS = 300_000
 """After a power cut, the other hosts take up to this long to start."""
-POLLED_MAX, POLLED_AT_START_MAX, CANDIDATES_MAX = 4, 16, 200
+POLLED_MAX = 4
+POLLED_AT_START_MAX = 16
+CANDIDATES_MAX = 200
 START_WAIT_GRACE_DIVISOR = 3
 """The wait for the first answers must end well before a standby takes over."""
-SOURCE_OFFER_QUOTA, OFFER_QUOTA = RateQuota(4, 2_000), RateQuota(32, 100)
+SOURCE_OFFER_QUOTA = RateQuota(4, 2_000)
+OFFER_QUOTA = RateQuota(32, 100)
 
 
 def hold_until_first_answers(failover: FailoverState) -> None:
@@ -58,7 +62,8 @@ def hold_until_first_answers(failover: FailoverState) -> None:
 
 def plan(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
     """Choose the hosts to ask, if a round is due."""
-    node, poll = failover.node, failover.replacement_poll
+    node = failover.node
+    poll = failover.replacement_poll
     wait_ms = failover.settings.failover.grace.ms // START_WAIT_GRACE_DIVISOR
     if now_ms - failover.core.started_ms >= wait_ms:
         node.set_asking_members(is_asking=False)
@@ -149,7 +154,8 @@ def _build_query(endpoint: NodeEndpoint, member_id: str = "") -> PostRestoreMemb
 def take_round(failover: FailoverState, batch: Batch, caller: Caller) -> PostRestoreBundleQueryPlan:
     """Hand the planned round to the worker."""
     poll = failover.replacement_poll
-    due, poll.due = poll.due, ()
+    due = poll.due
+    poll.due = ()
     poll.asked = frozenset(query.host for query in due if not query.member_id)
     offer = b""
     if any(query.member_id for query in due):
@@ -170,7 +176,8 @@ def record_answer(
     caller: Caller,
 ) -> bool:
     """Process a host's verified bundle, or its silence. Return whether this poll asked for it."""
-    node, poll = failover.node, failover.replacement_poll
+    node = failover.node
+    poll = failover.replacement_poll
     if not answer.member_id and answer.host not in poll.asked:
         return False
     if answer.member_id and not node.fenced_by:
@@ -215,7 +222,8 @@ def record_offer(
 def _introduces_restored_primary(node: NodeState, body: TrustBundleContents) -> bool:
     """Return whether a later bundle keeps this node as a key holder, beside an unknown one."""
     assert node.membership is not None
-    own_id, installed = node.membership.member_id, node.mesh_view.bundle
+    own_id = node.membership.member_id
+    installed = node.mesh_view.bundle
     if node.ledger.is_shared or body.head.term <= (installed.head.term if installed else 0):
         return False
     is_listed = any(holder.member_id == own_id for holder in body.key_holders)

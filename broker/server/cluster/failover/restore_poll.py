@@ -146,7 +146,8 @@ class PostRestoreMemberPoll(msgspec.Struct):
     @property
     def status_text(self) -> str:
         """The poll's status as a clause for an operator-facing message."""
-        leader, term = self.newest.primary or "another host", self.newest.term
+        leader = self.newest.primary or "another host"
+        term = self.newest.term
         match self.decision_on_resuming_as_primary:
             case "asking":
                 done = sum(
@@ -201,7 +202,8 @@ class PostRestoreMemberPoll(msgspec.Struct):
     def record_trust_bundle_reply(self, host: str, body: TrustBundleContents) -> None:
         """Record the verified trust bundle that a polled node returned."""
         peer = self._peers.setdefault(host, _PostRestorePeerProgress())
-        peer.tries, peer.answered = peer.tries + 1, True
+        peer.tries = peer.tries + 1
+        peer.answered = True
         peer.leadership = get_position(body)
         self.add_bundle(body)
 
@@ -228,7 +230,8 @@ class PostRestoreMemberPoll(msgspec.Struct):
     def record_failure(self, host: str) -> None:
         """Record that a node did not answer with a valid bundle of this mesh."""
         peer = self._peers.setdefault(host, _PostRestorePeerProgress())
-        peer.tries, peer.leadership = peer.tries + 1, None
+        peer.tries = peer.tries + 1
+        peer.leadership = None
 
     def _list_primary_to_poll_again(self) -> list[str]:
         """Return the newest known primary as a one-item list, or [] if it is not being polled."""

@@ -36,7 +36,8 @@ def revoke_lost_namesake(
     A merge would revoke it too, but no journal that has its enrollment may be left. It has `new_id`
     itself if this machine has reclaimed its role before, and was then rolled back.
     """
-    node, bundle = failover.node, failover.node.mesh_view.bundle
+    node = failover.node
+    bundle = failover.node.mesh_view.bundle
     if bundle is None:
         return ()
     for holder in bundle.key_holders:
@@ -82,7 +83,8 @@ def reenroll_self_with_new_member_id(
 
 def save_new_member_id_to_membership_file(failover: FailoverState) -> None:
     """Write the new member ID to `membership.json`. Retried at each start until it succeeds."""
-    restore, membership = failover.restored, failover.node.membership
+    restore = failover.restored
+    membership = failover.node.membership
     if (
         restore is None
         or membership is None

@@ -36,14 +36,16 @@ def open_reviews(
             continue  # it alone was revoked after the backup, which another review reports
         subject = f"{steps.service}@{failover.node.host}"
         review_id = hashlib.sha256(f"{subject} {failover.ledger.head.hash}".encode()).hexdigest()
-        grant, deploy = _format_to_fit(steps.grant), _format_to_fit(steps.deploy)
+        grant = _format_to_fit(steps.grant)
+        deploy = _format_to_fit(steps.deploy)
         review = MergeConflict(review_id[:32], RESTORED_SERVICE_RULE, subject, grant, deploy)
         batch.append(review, ACTOR)
 
 
 def close_finished_reviews(failover: FailoverState, batch: Batch, now_ms: Millis) -> None:
     """On the restored primary, close the review of each service that is deployed again."""
-    node, ledger = failover.node, failover.ledger
+    node = failover.node
+    ledger = failover.ledger
     if failover.restored is None or node.election is None or not node.is_active_primary:
         return
     if node.handover or node.election.write_blocker(node.get_election_inputs(), now_ms):

@@ -80,7 +80,8 @@ def restore_election_from_saved_state(failover: FailoverState, now_ms: Millis) -
     """
     if failover.node.membership is None:
         return
-    settings, beat_ms = failover.settings.failover, failover.settings.heartbeat.interval.ms
+    settings = failover.settings.failover
+    beat_ms = failover.settings.heartbeat.interval.ms
     config = ElectionConfig(
         timing=ElectionTiming(settings.tick.ms, settings.grace.ms, settings.stagger.ms, beat_ms),
         mode=settings.mode,
@@ -105,7 +106,8 @@ def save_election_state_if_changed(failover: FailoverState, batch: Batch) -> Non
     current = msgspec.structs.replace(election.persisted_state, beat_number=0)
     if current == failover.stored_election:
         return
-    previous, failover.stored_election = failover.stored_election, current
+    previous = failover.stored_election
+    failover.stored_election = current
     batch.on_rollback.append(lambda: setattr(failover, "stored_election", previous))
     batch.set_node_local_value(LOCAL_ELECTION, encode_untagged_struct(election.persisted_state))
 
@@ -227,7 +229,8 @@ def sync_role_with_roster(failover: FailoverState, batch: Batch, now_ms: Millis)
 
 def _is_listed_as_key_holder_in_roster(failover: FailoverState) -> bool | None:
     """Return whether the roster lists this node as a key holder, or None if that is unknown."""
-    membership, bundle = failover.node.membership, failover.node.mesh_view.bundle
+    membership = failover.node.membership
+    bundle = failover.node.mesh_view.bundle
     assert membership is not None
     row = failover.ledger.member(membership.member_id)
     head = failover.ledger.head

@@ -75,7 +75,9 @@ def start_recovery_if_journal_rolled_back(
     now: UnixSeconds,
 ) -> None:
     """Stop serving and poll the members if this primary has lost the verified journal head."""
-    node, ledger, before = failover.node, failover.ledger, failover.restored
+    node = failover.node
+    ledger = failover.ledger
+    before = failover.restored
     if node.role != "primary" or node.hold_reason():
         return
     if not _should_have_entry(failover, head):
@@ -109,10 +111,12 @@ def cancel_superseded_recovery(failover: FailoverState, batch: Batch, now_ms: Mi
 
     The election then decides which node is the primary.
     """
-    restore, membership = failover.restored, failover.node.membership
+    restore = failover.restored
+    membership = failover.node.membership
     if restore is None or membership is None or restore.mark.settled:
         return
-    mark, newest = restore.mark, restore.poll.newest
+    mark = restore.mark
+    newest = restore.poll.newest
     if not mark.rolled_back:
         return
     was_replaced = (

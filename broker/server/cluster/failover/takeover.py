@@ -151,7 +151,8 @@ def run_periodic_failover_tasks(failover: FailoverState, batch: Batch, now_ms: M
 
 def get_failover_deadline_ms(failover: FailoverState, now_ms: Millis, idle_ms: int) -> int:
     """Return when `run_periodic_failover_tasks` is next needed, or `idle_ms` from now."""
-    node, election = failover.node, failover.node.election
+    node = failover.node
+    election = failover.node.election
     if election is None or election.phase is phases.Phase.MEMBER:
         return now_ms + idle_ms
     if (
@@ -209,7 +210,8 @@ def promote_to_primary(
     no other node learns of a term that was rolled back. Revocations that the journal lacks are
     applied too: those that this node has seen, and those that members have `reported`.
     """
-    election, membership = failover.node.election, failover.node.membership
+    election = failover.node.election
+    membership = failover.node.membership
     assert election is not None
     assert membership is not None
     _undo_promotion_on_rollback(failover, batch, election, promotion.term)
@@ -272,7 +274,8 @@ def _apply_revocations_missing_from_journal(
     failover: FailoverState, batch: Batch, evidence: RevocationEvidence
 ) -> adoption.ReappliedRevocationsSummary:
     """On promotion, journal the revocations known only from trust bundles, CRLs or `evidence`."""
-    node, crls = failover.node, load_crls(failover.ledger)
+    node = failover.node
+    crls = load_crls(failover.ledger)
     if not node.is_active_primary:
         return (
             adoption.ReappliedRevocationsSummary()

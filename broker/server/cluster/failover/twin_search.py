@@ -37,7 +37,8 @@ WAIT_GRACE_DIVISOR = 3
 
 def load(failover: FailoverState) -> None:
     """At broker start, load the record, and hold back a primary that finds itself elsewhere."""
-    node, twins = failover.node, failover.twins
+    node = failover.node
+    twins = failover.twins
     if node.membership is None or failover.authority.keys.vault is None or _is_restoring(failover):
         return
     twins.record = twin_state.read_record(failover.paths)
@@ -65,7 +66,8 @@ def is_enabled(failover: FailoverState) -> bool:
 
 def list_due(failover: FailoverState, now_ms: Millis) -> tuple[NodeEndpoint, ...]:
     """Return the endpoints to call in this round of probes."""
-    node, twins = failover.node, failover.twins
+    node = failover.node
+    twins = failover.twins
     if node.membership is None or not is_enabled(failover):
         return ()
     _record_move(failover, node.known_addresses, now_ms)
@@ -94,7 +96,8 @@ def record_call(failover: FailoverState, location: Location, now_ms: Millis) -> 
 
 def record_meeting(failover: FailoverState, location: Location) -> None:
     """Remember where a twin runs, in order to ask there after the next start."""
-    record, now = failover.twins.record, wall_clock_s()
+    record = failover.twins.record
+    now = wall_clock_s()
     if any(one.location == location and now - one.at < MEETING_REFRESH_S for one in record.met):
         return
     others = (one for one in record.met if one.location != location)
@@ -103,7 +106,8 @@ def record_meeting(failover: FailoverState, location: Location) -> None:
 
 def record_leads(failover: FailoverState, leads: Iterable[str], now_ms: Millis) -> None:
     """Call the addresses at which another host places this identity, if they are new."""
-    twins, port = failover.twins, get_mesh_port(failover.node)
+    twins = failover.twins
+    port = get_mesh_port(failover.node)
     known = (*twins.record.own, *twins.record.former, *twins.leads)
     found = (Location(address, port) for address in leads)
     new = tuple(one for one in found if one not in known)
@@ -142,7 +146,8 @@ def save(failover: FailoverState, record: TwinRecord) -> None:
 
 
 def _forget_old_meetings(failover: FailoverState) -> None:
-    twins, since = failover.twins, wall_clock_s() - MEETING_KEPT_S
+    twins = failover.twins
+    since = wall_clock_s() - MEETING_KEPT_S
     kept = tuple(one for one in twins.record.met if one.at > since or one.location in twins.due)
     save(failover, replace(twins.record, met=kept))
 
@@ -153,7 +158,8 @@ def _is_restoring(failover: FailoverState) -> bool:
 
 
 def _start_waiting(failover: FailoverState, now_ms: Millis) -> None:
-    node, wait_ms = failover.node, failover.settings.failover.grace.ms
+    node = failover.node
+    wait_ms = failover.settings.failover.grace.ms
     if node.election is not None and node.election.phase is Phase.PENDING:
         if node.get_other_key_holder_endpoints():
             wait_ms //= WAIT_GRACE_DIVISOR
@@ -162,9 +168,11 @@ def _start_waiting(failover: FailoverState, now_ms: Millis) -> None:
 
 def _record_move(failover: FailoverState, detected: tuple[str, ...], now_ms: Millis) -> None:
     """Record this machine's locations, and remember those that it no longer has."""
-    node, twins = failover.node, failover.twins
+    node = failover.node
+    twins = failover.twins
     assert node.membership is not None
-    record, own = twins.record, _list_own_locations(node, detected)
+    record = twins.record
+    own = _list_own_locations(node, detected)
     if record.member_id != node.membership.member_id:
         record = TwinRecord(node.membership.member_id)
     if not own:
@@ -188,7 +196,8 @@ def _is_still_own(node: NodeState, location: Location) -> bool:
 
 def _list_own_locations(node: NodeState, detected: tuple[str, ...]) -> tuple[Location, ...]:
     """Include the detected addresses, because a copy has the original's `node.addresses` too."""
-    configured, listeners = node.settings.node.addresses, (node.settings.listen.mesh,)
+    configured = node.settings.node.addresses
+    listeners = (node.settings.listen.mesh,)
     own = (
         *advertised_addresses.choose_advertised_addresses(configured, listeners, detected),
         *advertised_addresses.choose_advertised_addresses((), listeners, detected),

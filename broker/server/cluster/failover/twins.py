@@ -50,7 +50,8 @@ from broker.wire.roster import AuthenticatedPeer
 
 def get_hold(failover: FailoverState) -> Hold | None:
     """Return this key holder's hold, if it has yielded to a twin."""
-    node, record = failover.node, failover.twins.record
+    node = failover.node
+    record = failover.twins.record
     if record.hold is None or node.membership is None or node.role == "member":
         return None
     return record.hold if record.member_id == node.membership.member_id else None
@@ -95,7 +96,9 @@ def answer_twin_probe(
         NotAMemberError: The caller is another host, or this node is not a key holder.
         RevokedError: The caller's certificate was revoked.
     """
-    node, peer, report = failover.node, request.peer, request.report
+    node = failover.node
+    peer = request.peer
+    report = request.report
     peer_auth.reject_revoked_peer(node, batch, caller, peer)
     is_own_identity = node.membership is not None and peer.member_id == node.membership.member_id
     if not is_own_identity or not twin_search.is_enabled(failover):
@@ -132,7 +135,9 @@ def release(
         WithheldError: The request is not forced.
         CALockedError: The CA key is locked.
     """
-    node, record, hold = failover.node, failover.twins.record, get_hold(failover)
+    node = failover.node
+    record = failover.twins.record
+    hold = get_hold(failover)
     assert hold is not None
     lost = f"what the machine at {hold.location.address} has recorded, except its revocations"
     if not request.force:
@@ -165,7 +170,8 @@ def has_adopted_own_bundle(failover: FailoverState, twin: wire.TwinReport) -> bo
 def _build_report(
     failover: FailoverState, batch: Batch, caller: Caller, readers: list[wire.TwinReport]
 ) -> wire.TwinReport:
-    node, head = failover.node, failover.ledger.head
+    node = failover.node
+    head = failover.ledger.head
     assert node.membership is not None
     contacts = failover.twins.list_running(caller.now_ms)
     bundle = node.mesh_view.bundle_bytes
@@ -188,7 +194,8 @@ def _build_report(
 
 
 def _get_standing(failover: FailoverState, now_ms: Millis) -> wire.TwinStanding:
-    twins, since_ms = failover.twins, now_ms - failover.settings.failover.grace.ms
+    twins = failover.twins
+    since_ms = now_ms - failover.settings.failover.grace.ms
     return wire.TwinStanding(
         instance=twins.instance,
         is_held=get_hold(failover) is not None,
@@ -207,7 +214,9 @@ def _record_report(
     location: Location,
     report: wire.TwinReport,
 ) -> None:
-    node, twins, instance = failover.node, failover.twins, report.standing.instance
+    node = failover.node
+    twins = failover.twins
+    instance = report.standing.instance
     if instance == twins.instance or report.member_id != twins.record.member_id:
         return
     if not twins.list_running(caller.now_ms):
@@ -236,7 +245,8 @@ def _record_report(
 
 
 def _hold(failover: FailoverState, batch: Batch, twin: Contact, now_ms: Millis) -> None:
-    election, report = failover.node.election, twin.report
+    election = failover.node.election
+    report = twin.report
     assert election is not None
     if election.is_serving_as_primary:  # the last bundle must have all that was revoked here
         get_or_sign_trust_bundle(failover.authority, batch, batch.now)
@@ -252,7 +262,9 @@ def _supersede(failover: FailoverState, batch: Batch, twin: Contact, now_ms: Mil
 
     They would otherwise ignore this primary, or show it rows that look like proof of a rollback.
     """
-    node, ledger, report = failover.node, failover.ledger, twin.report
+    node = failover.node
+    ledger = failover.ledger
+    report = twin.report
     if report.role != "primary" or report.term < ledger.term or not _may_start_term(failover):
         return
     if not node.is_active_primary and node.get_other_key_holder_endpoints():
@@ -287,7 +299,8 @@ def _adopt_revocations(
 
     A standby passes them on to the primary, and a held node applies them when it is promoted.
     """
-    node, body = failover.node, None
+    node = failover.node
+    body = None
     with suppress(BundleRejectedError, MalformedMessageError):  # as after a rollover on one twin
         body = verify_trust_bundle_from_peer(failover.authority, raw, caller.now)
     if body is None:

@@ -26,7 +26,8 @@ def open_for_missed_access(
     for ending, person, credential in _iter_remaining(ledger, batch.now):
         missed = [one for one in _iter_grants(ledger, credential) if are_concurrent(one, ending)]
         if missed:
-            granted, ended = min(one.stamp for one in missed), ending.stamp
+            granted = min(one.stamp for one in missed)
+            ended = ending.stamp
             sides = (
                 facts.ConflictSide(granted.node, granted.at, value=credential.kind.value),
                 facts.ConflictSide(ended.node, ended.at, value=person),

@@ -16,7 +16,8 @@ from broker.wire.ids import Service
 def check_replication(
     replication: ReplicationState, _batch: Batch, caller: Caller, request: CheckReplication
 ) -> ReplicationVerdict:
-    node, ledger = replication.node, replication.ledger
+    node = replication.node
+    ledger = replication.ledger
     if ledger.is_shared:
         return ReplicationVerdict()
     if ledger.head.sequence < request.forwarded_sequence:
@@ -24,7 +25,8 @@ def check_replication(
             f"{node.host} has not received the change from the primary yet; if the primary fails "
             "before a standby has stored it, repeat it on the new primary"
         )
-    sequence, followers = replication.core.changes.get(request.change_id), node.followers
+    sequence = replication.core.changes.get(request.change_id)
+    followers = node.followers
     if sequence is None or followers is None or node.election is None:
         return ReplicationVerdict()
     hosts = [row.host for row in ledger.list_ca_key_holders() if row.host != node.host]

@@ -34,7 +34,8 @@ def plan_forward(
     replication: ReplicationState, _batch: Batch, caller: Caller, request: wire.PlanForward
 ) -> wire.ForwardPlan:
     """Sign a request if it may be forwarded and this node is a standby that follows a primary."""
-    node, election = replication.node, replication.node.election
+    node = replication.node
+    election = replication.node.election
     primary = node.get_remote_primary_endpoint()
     if node.role != "standby" or election is None or primary is None:
         return wire.ForwardPlan()

@@ -109,7 +109,8 @@ def _find_guest_label_conflicts(ledger: Ledger, label: str) -> Iterator[Conflict
     if (member := ledger.member_by_host(label)) is not None:
         claims.append(name_registry.NameClaim("host", member.member_id, label, label))
     for claim, other in combinations(claims, 2):
-        one, two = service_hosts.get(claim.holder_id), service_hosts.get(other.holder_id)
+        one = service_hosts.get(claim.holder_id)
+        two = service_hosts.get(other.holder_id)
         if one is None or two is None or one == two:  # each host can have a service of this name
             yield claim, other
 
@@ -146,10 +147,12 @@ def _revoke_name_conflict_loser(
         f"{facts.MERGE_REASON_PREFIX}{lost.name} belongs to {kept.label} from the other primary"
     )
     if lost.basis == "granted":
-        rule, fact = "guest", facts.GuestRevoked(lost.holder_id, lost.label, reason)
+        rule = "guest"
+        fact = facts.GuestRevoked(lost.holder_id, lost.label, reason)
         record_revocation(ledger, batch, fact, actor)
     else:
-        rule, held = "validated", ledger.list_unrevoked_certificates_of_guest(lost.holder_id)
+        rule = "validated"
+        held = ledger.list_unrevoked_certificates_of_guest(lost.holder_id)
         revoke_certificates_best_effort(
             ledger, batch, (row for row in held if lost.name in row.names), reason, actor
         )

@@ -216,7 +216,8 @@ def append_replicated_journal_page(
         batch.store_replicated_journal_entries(new_rows)
         batch.publish(RosterChanged(replication.ledger.head.term, replication.ledger.head.sequence))
         batch.publish(BundleChanged(replication.ledger.get_last_bundle_change_sequence()))
-    replication.behind, replication.rejecting_since_ms = page.behind, None
+    replication.behind = page.behind
+    replication.rejecting_since_ms = None
     if not page.behind:
         mark_entries_merged_by_new_primary(replication, batch)
     sync_role_with_roster(replication.failover, batch, caller.now_ms)

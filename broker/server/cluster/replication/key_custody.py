@@ -15,7 +15,8 @@ def has_trusted_key(ledger: Ledger, member: MemberRow) -> bool:
     has_key = member.role != "member" or (member.nominated and bool(member.holder_key))
     if not has_key and not ledger.has_received_ca_key(member.member_id):
         return False
-    mesh, rollover = ledger.mesh(), ledger.rollover()
+    mesh = ledger.mesh()
+    rollover = ledger.rollover()
     assert mesh is not None
     oldest_pin = mesh.pin if rollover is None else rollover.retiring_pin
     return could_fetch(ledger, member, oldest_pin)
@@ -23,7 +24,8 @@ def has_trusted_key(ledger: Ledger, member: MemberRow) -> bool:
 
 def could_fetch(ledger: Ledger, holder: MemberRow, pin: str) -> bool:
     """Return whether the CA `pin` existed while a primary still gave keys to this key holder."""
-    end, rollover = find_end(ledger, holder), ledger.find_rollover_by_new_root_pin(pin)
+    end = find_end(ledger, holder)
+    rollover = ledger.find_rollover_by_new_root_pin(pin)
     if end is None or rollover is None:
         return True
     start = ledger.get_history_record(rollover.sequence)

@@ -55,7 +55,8 @@ def send_ca_key(
     node.require_no_other_primary_possible(caller.now_ms)
     member = _authorize_key_request(replication, batch, caller, request)
     own_certificate = replication.ledger.certificate(node.own_certificate.serial)
-    vault, opened = authority.keys.vault, authority.keys.opened
+    vault = authority.keys.vault
+    opened = authority.keys.opened
     if own_certificate is None or vault is None or opened is None:
         raise ConflictError("this primary does not have a certificate yet", retry_after_ms=1000)
     sender_fingerprint = own_certificate[1].fingerprint
@@ -114,11 +115,9 @@ def install_received_ca_key(
     """
     authority = replication.authority
     node = replication.node
-    membership, key, leader = (
-        node.membership,
-        replication.transfer,
-        node.get_remote_primary_endpoint(),
-    )
+    membership = node.membership
+    key = replication.transfer
+    leader = node.get_remote_primary_endpoint()
     if membership is None or leader is None or request.source != leader.host:
         raise NotPrimaryError(f"{request.source} is not the primary that this host follows")
     if key is None:
@@ -137,10 +136,8 @@ def install_received_ca_key(
     )
     material = key_transfer.decrypt_key_material(package.sealed, key, binding)
     # During a rollover, the primary may be one step ahead of this node's pin.
-    trusted, offered = (
-        trust.get_root_fingerprints(trust.read_from_membership(membership)),
-        compute_sha256_fingerprint(material.root),
-    )
+    trusted = trust.get_root_fingerprints(trust.read_from_membership(membership))
+    offered = compute_sha256_fingerprint(material.root)
     pin = offered if offered in trusted else membership.pin
     key_transfer.verify_key_material(
         material, pin=key.pin or pin, mesh_id=membership.mesh_id, now=caller.now

@@ -138,7 +138,8 @@ def _build_conflict_side_view(
     member = ledger.member(side.member_id) if side.member_id else None
     if member is None:
         return failover.MergeConflictSideView(side.by, side.at, side.member_id, value=side.value)
-    at, addresses = side.at or member.joined_at, member.endpoint.addresses
+    at = side.at or member.joined_at
+    addresses = member.endpoint.addresses
     return failover.MergeConflictSideView(
         side.by, at, side.member_id, member.host, addresses, side.value
     )

@@ -24,7 +24,8 @@ def describe(
         return None
     if not found or not all(one.host_id for one in found):
         return None
-    service, hosts = found[0], {guest_text.get_host(ledger, one) for one in found}
+    service = found[0]
+    hosts = {guest_text.get_host(ledger, one) for one in found}
     host = min(hosts) if len(hosts) == 1 else "HOST"
     subject = f"service {service.service} on {' or '.join(sorted(hosts))}"
     grant = f"certmesh cert grant {service.service} --to {host}"

@@ -246,19 +246,20 @@ def describe_standbys(
 def _build_key_holder_list_entry(
     replication: ReplicationState, now_ms: Millis, now: UnixSeconds, member: MemberRow, rank: int
 ) -> StandbyListEntry:
-    host, member_id, roster_role = member.host, member.member_id, member.role
+    host = member.host
+    member_id = member.member_id
+    roster_role = member.role
     election = replication.node.election
     assert election is not None
     is_leader = election.leader is not None and election.leader.host == host
     if host == replication.node.host:
         return _build_local_entry(replication, member, rank, now_ms)
-    report, heard_ms = (
-        replication.failover.role_reports.get(host),
-        election.contacts.get_last_contact_time_ms(host),
-    )
+    report = replication.failover.role_reports.get(host)
+    heard_ms = election.contacts.get_last_contact_time_ms(host)
     line_state, reason = _get_standby_readiness(replication, host, now_ms)
     if roster_role == "member":
-        line_state, reason = "nominated", "has not fetched the CA key yet"
+        line_state = "nominated"
+        reason = "has not fetched the CA key yet"
     hint = (
         _make_unreachable_standby_hint(replication, host, reason)
         if line_state == reachability.UNREACHABLE
@@ -267,7 +268,8 @@ def _build_key_holder_list_entry(
     if line_state in {"ready", "lagging"} and (
         stall := _explain_replication_stall(replication, member, now_ms)
     ):
-        line_state, (reason, hint) = "lagging", stall
+        line_state = "lagging"
+        (reason, hint) = stall
     lag = _get_lag_entries(replication, host, report)
     return StandbyListEntry(
         host=host,
@@ -295,7 +297,8 @@ def _explain_replication_stall(
     replication: ReplicationState, member: MemberRow, now_ms: Millis
 ) -> tuple[str, str] | None:
     """Return the reason and a hint if a standby has stopped advancing, however small its lag."""
-    node, host = replication.node, member.host
+    node = replication.node
+    host = member.host
     if not standby_levels.member_supports_journal_format(node, member):
         reason = "lagging: its certmesh release is too old to replicate this mesh"
         return reason, f"upgrade certmesh on {host} and restart it"
@@ -318,7 +321,8 @@ def _build_local_entry(
         if node.role == "standby"
         else ""
     )
-    since_ms, grace_ms = replication.rejecting_since_ms, replication.settings.failover.grace.ms
+    since_ms = replication.rejecting_since_ms
+    grace_ms = replication.settings.failover.grace.ms
     if node.role == "standby" and since_ms is not None and now_ms - since_ms > grace_ms:
         reason = (
             reason or f"lagging: cannot store the rows after {replication.ledger.head.sequence}"
@@ -355,7 +359,8 @@ def _build_local_entry(
 def _get_standby_readiness(
     replication: ReplicationState, host: str, now_ms: Millis
 ) -> tuple[str, str]:
-    failover, election = replication.failover, replication.node.election
+    failover = replication.failover
+    election = replication.node.election
     assert election is not None
     report = failover.role_reports.get(host)
     heard_ms = election.contacts.get_last_contact_time_ms(host)
@@ -393,7 +398,8 @@ def _judge_role_report(
 
 def _make_unreachable_standby_hint(replication: ReplicationState, host: str, reason: str) -> str:
     """Return a hint for an unreachable standby: fix its listener or its firewall."""
-    node, membership = replication.node, replication.node.membership
+    node = replication.node
+    membership = replication.node.membership
     assert membership is not None
     local_endpoint = build_local_endpoint(node, get_mesh_domain(membership))
     endpoint = node.get_other_key_holder_endpoints().get(host, local_endpoint)

@@ -62,7 +62,8 @@ def get_custody(ledger: Ledger, member: MemberRow) -> CAKeyCustody:
 
 def open_if_stolen(node: NodeState, batch: Batch, member_id: str, reason: str, actor: str) -> bool:
     """Record a theft if `reason` reports one of a revoked key holder; return whether it is new."""
-    ledger, member = node.ledger, node.ledger.member(member_id)
+    ledger = node.ledger
+    member = node.ledger.member(member_id)
     if member is None or not is_theft(reason) or get_custody(ledger, member) != "held":
         return False
 
@@ -86,7 +87,8 @@ def _make_id(ledger: Ledger, member_id: str, step: str) -> str:
 
 
 def _list_applicable_steps(node: NodeState, member: MemberRow) -> list[Step]:
-    ledger, settings = node.ledger, node.settings
+    ledger = node.ledger
+    settings = node.settings
     pins = {node.require_key_holder_role().pin, *(row.retiring_pin for row in ledger.rollovers())}
     shared = {record.feature for record in ledger.list_shared_settings()}
     applies = {

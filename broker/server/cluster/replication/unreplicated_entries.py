@@ -146,7 +146,8 @@ def merge_entries(
     to a holder that it was taken from. Raises the errors of `plan_merge_of_unreplicated_entries`,
     before anything is written.
     """
-    ledger, start = replication.ledger, len(batch.facts)
+    ledger = replication.ledger
+    start = len(batch.facts)
     mesh = replication.node.require_key_holder_role()
     for fact in (
         *conflict_resolution.plan_merge_of_unreplicated_entries(orphans, ledger),
@@ -201,7 +202,8 @@ def _make_rollover_conflict_reviews(
     replication: ReplicationState, orphans: Sequence[conflict_resolution.UnreplicatedEntry]
 ) -> tuple[MergeConflict, ...]:
     """Return new reviews for unreplicated CA rollover steps that conflict with this ledger."""
-    ledger, row = replication.ledger, replication.node.rollover()
+    ledger = replication.ledger
+    row = replication.node.rollover()
 
     def get_rollover_phase(pin: str) -> str | None:
         rollover = ledger.find_rollover_by_new_root_pin(pin)
@@ -217,4 +219,5 @@ def _make_rollover_conflict_reviews(
 
 
 def _clear_submitted_merge_entries(replication: ReplicationState) -> None:
-    replication.submitted_orphans, replication.resubmit_at_ms = (), 0
+    replication.submitted_orphans = ()
+    replication.resubmit_at_ms = 0

@@ -197,10 +197,8 @@ def _reapply_overwritten_guest_name_removals(
 
     Added names that the last write overwrote are reported for operator review.
     """
-    current, overridden = (
-        _Grant(guest.names, guest.below),
-        history.list_overwritten_grant_changes(changes),
-    )
+    current = _Grant(guest.names, guest.below)
+    overridden = history.list_overwritten_grant_changes(changes)
     grant = _apply_name_removals_to_grant(current, overridden)
     if grant != current:
         fact = facts.GuestNamesChanged(
@@ -334,7 +332,8 @@ def _open_reviews_for_domains_granted_twice(
     history: _History, batch: Batch, guest_id: str, actor: str
 ) -> None:
     """Report a domain that two primaries gave to different guests. Guests may share a domain."""
-    ledger, guest = history.ledger, history.ledger.get_guest(guest_id)
+    ledger = history.ledger
+    guest = history.ledger.get_guest(guest_id)
     if guest is None or not guest.is_active:
         return
     for domain in guest.below:

@@ -142,7 +142,8 @@ class Dispatcher:
         bound = self._hooks.handlers.get(type(request), FALLBACK_HANDLER)
         if caller.service is Service.CONSOLE and bound.handler.may_change_mesh:
             caller = caller._replace(may_change=True)
-        writes_before, facts_before = batch.writes, len(batch.facts)
+        writes_before = batch.writes
+        facts_before = len(batch.facts)
         try:
             reply = self._call_handler(batch, caller, request, bound)
         except errors.StorageError:

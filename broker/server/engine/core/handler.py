@@ -100,7 +100,8 @@ def handler(
 
 
 def _check_reply_type(function: Callable[..., object], request: type[Request]) -> None:
-    returned, declared = function.__annotations__["return"], api.get_reply_type(request)
+    returned = function.__annotations__["return"]
+    declared = api.get_reply_type(request)
     if set(get_args(returned) or [returned]) - {declared, DeferredReply}:
         raise TypeError(
             f"{function.__name__} returns {returned}, but {request.__name__} declares {declared}"

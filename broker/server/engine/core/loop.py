@@ -135,7 +135,8 @@ class BrokerLoop:
 
     def process_one_batch(self, ready: Container[object]) -> None:
         """Process one batch: finished background jobs, periodic tasks if due, and ready sockets."""
-        started_ms, self._served_ms = boottime_ms(), 0
+        started_ms = boottime_ms()
+        self._served_ms = 0
         batch = self._dispatcher.start_request_batch()
         outgoing: list[OutgoingReply] = []
         periodic_writes = 0

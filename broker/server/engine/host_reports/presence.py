@@ -237,7 +237,9 @@ class PresenceTable:
             now: Wall-clock time.
             fresh_s: Age after which a heartbeat counts as stale.
         """
-        enforcing, lacking, away = 0, [], []
+        enforcing = 0
+        lacking = []
+        away = []
         for member_id, row in self._rows.items():
             if now - row.seen_at > self.get_timeout_s(member_id, fresh_s):
                 away.append(member_id)

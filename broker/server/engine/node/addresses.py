@@ -61,7 +61,8 @@ def save_contact(node: NodeState) -> None:
     """
     if node.membership is None or not node.ledger.is_shared:
         return
-    saved, others = node.membership.primary, node.get_other_key_holder_endpoints()
+    saved = node.membership.primary
+    others = node.get_other_key_holder_endpoints()
     contact = (
         node.get_remote_primary_endpoint()
         or others.get(saved.host)

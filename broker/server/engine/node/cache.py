@@ -95,10 +95,8 @@ def _read_cross_signed_chains(ledger: Ledger, pin: str) -> tuple[CrossSignedChai
     Go tries them all and may need a shorter path (see `rules.pki.external_root`), so the first
     chain includes the certificates of the second.
     """
-    by_previous_root, rollover = (
-        ledger.get_rollover_cross_certificate(pin),
-        ledger.find_rollover_by_new_root_pin(pin),
-    )
+    by_previous_root = ledger.get_rollover_cross_certificate(pin)
+    rollover = ledger.find_rollover_by_new_root_pin(pin)
     external = ledger.get_external_root(pin)
     previous_external = (
         None if rollover is None else ledger.get_external_root(rollover.retiring_pin)

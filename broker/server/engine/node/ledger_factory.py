@@ -207,7 +207,8 @@ def _require_postgres_driver() -> None:
 
 def _check_belongs_to_mesh(ledger: Ledger, paths: Paths) -> None:
     """Raise `ConflictError`, before anything is written, if the database is another mesh's."""
-    membership, mesh = read_from_file_or_ledger(paths, ledger), ledger.mesh()
+    membership = read_from_file_or_ledger(paths, ledger)
+    mesh = ledger.mesh()
     if membership is None or mesh is None or membership.mesh_id == mesh.mesh_id:
         return
     raise ConflictError(

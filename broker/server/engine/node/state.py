@@ -260,12 +260,14 @@ class NodeState(Subsystem):
 
     def set_initial_membership_and_term(self, membership: Membership) -> None:
         """Set the membership and initial term after creating, joining or loading a mesh."""
-        self.membership, self.host = membership, membership.host
+        self.membership = membership
+        self.host = membership.host
         self.mesh_view.term = membership.term
 
     def update_membership(self, membership: Membership) -> None:
         """Update the membership after a change of name, identity or trusted roots."""
-        self.membership, self.host = membership, membership.host
+        self.membership = membership
+        self.host = membership.host
 
     def set_own_certificate(self, certificate: LocalCertificateState) -> None:
         self.own_certificate = certificate
@@ -337,7 +339,8 @@ class NodeState(Subsystem):
         """
         if self.paths.is_rehearsal:
             raise rehearsal.build_refusal("act as the CA")
-        mesh, election = self.get_mesh_row(), self.election
+        mesh = self.get_mesh_row()
+        election = self.election
         halted = ""
         if self.is_active_primary and mesh is not None and election is not None:
             # After a pause of this process, a request can arrive before the next election tick.
@@ -467,7 +470,8 @@ class NodeState(Subsystem):
             return "it is shutting down"
         if not self.own_certificate.present:
             return "it has no certificate yet"
-        failed_ms, grace_ms = self.core.storage_failed_ms, self.settings.failover.grace.ms
+        failed_ms = self.core.storage_failed_ms
+        grace_ms = self.settings.failover.grace.ms
         if failed_ms and not self.ledger.is_shared and boottime_ms() - failed_ms < grace_ms:
             return "a disk write failed recently"
         limit_s = self.settings.failover.skew_refuse.s
@@ -481,7 +485,8 @@ class NodeState(Subsystem):
     def get_membership_rejection(self) -> MembershipRejection:
         if self.is_proven_revoked:
             return self.fence.rejection
-        rejections, leader = self.mesh_view.rejected_by, self.get_remote_primary_endpoint()
+        rejections = self.mesh_view.rejected_by
+        leader = self.get_remote_primary_endpoint()
         remembered = self.fence.rejection if self.fenced_by else MembershipRejection()
         # If the primary is gone, another key holder may have been restored in its place.
         if leader is None or self.mesh_view.is_lost(leader.host):
@@ -515,7 +520,8 @@ class NodeState(Subsystem):
 
     def list_other_ca_key_holders(self) -> tuple[KeyHolder, ...]:
         """Return the other key holders, from the roster or the bundle, whichever is newer."""
-        bundle, head = self.mesh_view.bundle, self.ledger.head
+        bundle = self.mesh_view.bundle
+        head = self.ledger.head
         has_roster = self.get_mesh_row() is not None and self.role in {"primary", "standby"}
         is_bundle_newer = bundle is not None and (bundle.head.term, bundle.head.sequence) > (
             head.term,

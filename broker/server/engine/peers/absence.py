@@ -21,7 +21,8 @@ def can_renew_later(node: NodeState, member_id: str, now: UnixSeconds) -> bool:
     """Return whether a host is off without being missed, and renews by itself when it starts."""
     if node.role not in {"primary", "standby"} or not _is_offline_member(node, member_id, now):
         return False
-    mesh, row = node.get_mesh_row(), node.ledger.member(member_id)
+    mesh = node.get_mesh_row()
+    row = node.ledger.member(member_id)
     if mesh is None or row is None or not mesh.policy.expired_grace_s:
         return False
     if now > (row.serving_until or 0) + mesh.policy.expired_grace_s:

@@ -41,7 +41,8 @@ class ExpiryFinder:
 
         `ssh_serials` has the serial of each SSH host certificate, by member ID.
         """
-        known, self._ssh = self._ssh, {}
+        known = self._ssh
+        self._ssh = {}
         found = list(_iter_services(before, ledger, reports))
         for member_id, serial in ssh_serials.items():
             if not_after := known.get(serial) or _find_ssh_expiry(ledger, serial):

@@ -51,10 +51,12 @@ def save_changed_reports(node: NodeState, batch: Batch) -> None:
     table = node.deployments
     if not table.unsaved:
         return
-    changed, table.unsaved = table.unsaved, set()
+    changed = table.unsaved
+    table.unsaved = set()
     batch.on_rollback.append(lambda: table.unsaved.update(changed))
     for member_id in changed:
-        key, row = LOCAL_PREFIX + member_id, table.get(member_id)
+        key = LOCAL_PREFIX + member_id
+        row = table.get(member_id)
         if row is None:
             batch.run_unreplicated_ledger_write(partial(Ledger.delete_local_value, key=key))
         else:
@@ -71,7 +73,8 @@ def record_own_reports(
     if node.membership is None:
         return
     own_id = node.membership.member_id
-    before, host = node.deployments.get(own_id), host or node.deployments.get_host(own_id)
+    before = node.deployments.get(own_id)
+    host = host or node.deployments.get_host(own_id)
     if reports is None:
         if before is None:
             return  # an empty list would say that there are no services
@@ -100,7 +103,8 @@ def record_peer_reports(
 
 def drop_peer_reports(node: NodeState, member_id: str, labels: set[str]) -> None:
     """Store the reports that a member is expected to send once these services are gone."""
-    row, host = node.deployments.get(member_id), node.deployments.get_host(member_id)
+    row = node.deployments.get(member_id)
+    host = node.deployments.get_host(member_id)
     kept = tuple(report for report in (row.reports if row else ()) if report.label not in labels)
     _store(node, member_id, deployments.compute_digest(kept, host), kept, host)
 
@@ -163,7 +167,8 @@ def find_objections(node: NodeState, now: UnixSeconds) -> deployments.InvalidDep
 
 
 def _read_objections(node: NodeState, now: UnixSeconds) -> deployments.InvalidDeployments:
-    ledger, bundle = node.ledger, node.mesh_view.newest_bundle
+    ledger = node.ledger
+    bundle = node.mesh_view.newest_bundle
     deployed = node.deployments.list_deployed_serials()
     revoked = set(bundle.revoked_serials if bundle else ())
     is_key_holder = node.role in {"primary", "standby"}

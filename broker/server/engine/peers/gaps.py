@@ -62,7 +62,9 @@ def mark_restore_checked(batch: Batch) -> None:
 
 def find_open(ledger: Ledger) -> OpenGaps:
     """Return whether the CA may have lost records, and why."""
-    restores, losses, unmerged = [], [], set()
+    restores = []
+    losses = []
+    unmerged = set()
     if unchecked_at := get_unchecked_restore(ledger):
         restores.append(unchecked_at)
     for gap in ledger.list_open_gaps():

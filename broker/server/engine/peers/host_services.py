@@ -88,15 +88,19 @@ def _has_any(duties: Duties) -> bool:
 
 def read_journal(node: NodeState) -> dict[str, MemberDutiesChanged]:
     """Return the newest record of each member. Each journal row is read once."""
-    index, ledger, head = node.duties, node.ledger, node.ledger.head
+    index = node.duties
+    ledger = node.ledger
+    head = node.ledger.head
     if (index.sequence, index.hash) == (head.sequence, head.hash):
         return index.records
     if ledger.get_row_hash_at_sequence(index.sequence) != index.hash:  # a rollback or a merge
-        index.records, index.sequence = {}, 0
+        index.records = {}
+        index.sequence = 0
     for record in _iter_records(ledger, index.sequence):
         index.records[record.member_id] = record
         index.since_ms = index.since_ms or boottime_ms()
-    index.sequence, index.hash = head.sequence, head.hash
+    index.sequence = head.sequence
+    index.hash = head.hash
     return index.records
 
 
@@ -111,11 +115,13 @@ def journal_changes(node: NodeState, batch: Batch, now_ms: Millis, now: UnixSeco
     """On the primary, record the changed duties among the next page of hosts."""
     if not node.is_active_primary or not node.get_other_key_holder_endpoints():
         return
-    ids, index = sorted(node.presence.ids() | node.deployments.ids()), node.duties
+    ids = sorted(node.presence.ids() | node.deployments.ids())
+    index = node.duties
     start = index.offset if index.offset < len(ids) else 0
     index.offset = start + MEMBERS_PER_SCAN
     for member_id in ids[start : index.offset]:
-        duties, record = get(node, member_id), read_journal(node).get(member_id)
+        duties = get(node, member_id)
+        record = read_journal(node).get(member_id)
         beat = node.presence.get(member_id)
         if beat and 0 < duties.timer_s * MISSED_RUNS_MAX < now - beat.seen_at:
             duties = replace(duties, timer_s=0)  # the next primary must not wait all over again

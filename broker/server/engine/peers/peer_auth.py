@@ -94,7 +94,8 @@ def find_member_for_cert_not_in_roster(
     The primary may have died before replicating the row. The result shows that the member is
     online, and authorizes nothing but reading the trust bundle.
     """
-    bundle, member = node.mesh_view.bundle, node.ledger.member(peer.member_id)
+    bundle = node.mesh_view.bundle
+    member = node.ledger.member(peer.member_id)
     if node.ledger.certificate(peer.serial) is not None or peer.not_after < caller.now:
         return None
     if (
@@ -200,7 +201,8 @@ def list_missing_from_roster(node: NodeState, now: int) -> tuple[str, ...]:
 def has_lost_renewal(node: NodeState, host: str) -> bool:
     """Return whether a member last called with a certificate that a failover or restore lost."""
     member_id, at = node.unknown_peers.get(host, ("", 0))
-    member, presence = node.ledger.member(member_id), node.presence.get(member_id)
+    member = node.ledger.member(member_id)
+    presence = node.presence.get(member_id)
     if member is None or (member.state, member.role) != ("active", "member"):
         return False
     return presence is None or presence.seen_at < at
@@ -257,7 +259,8 @@ def _find_member_renewed_after_backup(
     A rollover started after the restore ends the exception, because the CA key may be stolen and
     could forge such a certificate for any member. Legitimate members then have to rejoin.
     """
-    restored_at, mesh = node.restored_at(), node.get_mesh_row()
+    restored_at = node.restored_at()
+    mesh = node.get_mesh_row()
     if restored_at is None or mesh is None or peer.not_after < caller.now:
         return None
     if peer.serial in node.mesh_view.revocations.omitted:
@@ -297,7 +300,8 @@ def _verify_peer_is_ca_key_holder(
             f"the certificate of {peer.host} has expired", hint="renew it on that host"
         )
     _check_peer_not_revoked(node, peer)
-    holders, leader = node.list_other_ca_key_holders(), node.get_remote_primary_endpoint()
+    holders = node.list_other_ca_key_holders()
+    leader = node.get_remote_primary_endpoint()
     for holder in holders:
         # A new member initially knows the primary only by name.
         is_match = (

@@ -94,7 +94,8 @@ def get_last_seen_time(node: NodeState, row: MemberRow, now: UnixSeconds) -> Uni
     # A primary sends no member heartbeats, so use the election's contact times. This also
     # covers a former primary.
     is_leader = election.leader is not None and election.leader.host == row.host
-    now_ms, contact_ms = boottime_ms(), election.contacts.get_last_contact_time_ms(row.host)
+    now_ms = boottime_ms()
+    contact_ms = election.contacts.get_last_contact_time_ms(row.host)
     if is_leader:
         contact_ms = Millis(now_ms - election.silent_ms(now_ms))
     if contact_ms is None:

@@ -23,7 +23,8 @@ def drop_reports(node: NodeState, now: UnixSeconds) -> None:
     """Drop the report of each released service that its host has not confirmed since."""
     objections = deployments.find_objections(node, now)
     for member_id in objections.member_ids:
-        member, row = node.ledger.member(member_id), node.deployments.get(member_id)
+        member = node.ledger.member(member_id)
+        row = node.deployments.get(member_id)
         if member is None or row is None or member.host == node.host:
             continue
         revoked = (report for report in row.reports if report.serial in objections.revoked)

@@ -49,7 +49,8 @@ def load(node: NodeState) -> None:
     """Continue the stored silences. Every key holder counts as silent until it first answers."""
     if node.role != "member":
         return
-    stored, now = _read(node), wall_clock_s()
+    stored = _read(node)
+    now = wall_clock_s()
     node.mesh_view.unanswered = dict.fromkeys(stored, LOST_AFTER_HEARTBEATS)
     node.mesh_view.answered_ms = {
         host: Millis(node.core.started_ms - 1 - max(0, now - stored.get(host, now)) * 1000)

@@ -63,7 +63,8 @@ def get_member_level(node: NodeState, member: MemberRow) -> int:
     """
     if member.host == node.host:
         return fact_levels.CURRENT_LEVEL
-    presence, primary = node.presence.get(member.member_id), load_primary_level(node)
+    presence = node.presence.get(member.member_id)
+    primary = load_primary_level(node)
     heard_at = presence.seen_at if presence is not None else 0
     if primary is not None and primary.host == member.host and heard_at < primary.since:
         return primary.level
@@ -149,7 +150,8 @@ def _get_highest_in_journal(node: NodeState) -> int:
 
     Only the rows added since the last call are read.
     """
-    ledger, (sequence, row_hash, level) = node.ledger, node.journal_level
+    ledger = node.ledger
+    (sequence, row_hash, level) = node.journal_level
     if ledger.get_row_hash_at_sequence(sequence) != row_hash:
         sequence = level = 0  # a rollback or a fork removed that row
     level = max(level, ledger.find_highest_record_format_level(sequence))

@@ -27,10 +27,12 @@ def identify_caller(
     processes: ProcessRegistry, incoming: IncomingMessage, request_id: bytes, ttl_ms: int
 ) -> Caller:
     """Identify the sender of a message."""
-    grant, identity = None, incoming.identity
+    grant = None
+    identity = incoming.identity
     if incoming.key:
         connection = remote.look_up_connection(processes, incoming.key, incoming.identity)
-        grant, identity = connection.grant, connection.identity
+        grant = connection.grant
+        identity = connection.identity
     elif incoming.address:
         identity = make_local_connection_id(incoming.identity, incoming.address)
     return Caller(

@@ -184,9 +184,12 @@ class RemoteWorkerListener:
                 f"cannot listen on {self._processes.settings.listen.workers}: {error.strerror}",
                 hint="stop the process that uses this port, or change workers under [listen]",
             ) from None
-        self._router, self._monitor, self._connections = router, monitor_socket, 0
+        self._router = router
+        self._monitor = monitor_socket
+        self._connections = 0
         self.listener_state.listen = f"[{host}]:{bound}" if ":" in host else f"{host}:{bound}"
-        self.listener_state.port, self.listener_state.server_key = bound, pair.public
+        self.listener_state.port = bound
+        self.listener_state.server_key = pair.public
 
     def _close_port(self) -> None:
         if self._router is not None and self._monitor is not None:
@@ -194,7 +197,8 @@ class RemoteWorkerListener:
         self._router = self._monitor = None
         self._backlog.clear()
         self._backlog_bytes = 0
-        self.listener_state.listen, self.listener_state.port = "", 0
+        self.listener_state.listen = ""
+        self.listener_state.port = 0
 
     def _enforce_connection_limit(self) -> None:
         monitor_socket = self._monitor

@@ -105,7 +105,8 @@ def combine_work_sources(
     second: tuple[Service, BoundLeasableWorkCallbacks],
 ) -> tuple[Service, BoundLeasableWorkCallbacks]:
     """Combine two sources of work for one service. Items of the first have priority."""
-    (service, urgent), (_, other) = first, second
+    (service, urgent) = first
+    (_, other) = second
 
     def get_source(grant: WorkLease) -> BoundLeasableWorkCallbacks:
         return urgent if isinstance(grant.item, urgent.kinds) else other

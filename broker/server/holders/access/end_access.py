@@ -72,7 +72,9 @@ class _LocalPrimary:
         return cast("R", self._handle(request))
 
     def _handle(self, request: object) -> object:
-        roster, batch, caller = self.access.roster, self.batch, self.caller
+        roster = self.access.roster
+        batch = self.batch
+        caller = self.caller
         match request:
             case ListAccess():
                 return list_access(roster, batch, caller, request)

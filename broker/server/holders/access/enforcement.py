@@ -47,9 +47,11 @@ def get_enforcement(
 
 
 def _check_key_holders(roster: RosterState, caller: Caller) -> wire.Reach:
-    ledger, followers = roster.ledger, roster.node.followers
+    ledger = roster.ledger
+    followers = roster.node.followers
     hosts = [row.host for row in ledger.list_ca_key_holders() if row.host != roster.node.host]
-    lacking, away = [], []
+    lacking = []
+    away = []
     for host in () if ledger.is_shared else hosts:
         live, current = (
             followers.count_live_and_caught_up_standbys(ledger.head.sequence, caller.now_ms, [host])

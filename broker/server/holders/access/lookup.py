@@ -23,7 +23,8 @@ from broker.wire import enforcement as wire
 from broker.wire.access import CREDENTIAL_KINDS, KIND_NOUNS, AccessKind
 from broker.wire.ids import Service
 
-ENTRIES_MAX, NAMES_MAX = 200, 12
+ENTRIES_MAX = 200
+NAMES_MAX = 12
 _COMMANDS = {
     # `login revoke` of 0.4.0 recognizes a device by this former name of the command.
     AccessKind.DEVICE: "guest revoke",
@@ -116,7 +117,8 @@ def is_server(ledger: Ledger, credential: owners.Credential) -> bool:
 
 
 def _iter_hosts_and_services(ledger: Ledger, names: _Names, now: int) -> Iterator[wire.Access]:
-    key_holders, listed_ids = owners.list_key_holders(ledger), set()
+    key_holders = owners.list_key_holders(ledger)
+    listed_ids = set()
     for host in owners.list_active(ledger, AccessKind.HOST, now):
         match = _match_owner(host, names)
         if match == "owned" and host.name not in key_holders:
@@ -180,7 +182,8 @@ def _match_name(ledger: Ledger, credential: owners.Credential, names: _Names) ->
 def _iter_people(roster: RosterState, names: _Names, caller: Caller) -> Iterator[wire.Access]:
     for host, person in sessions.iter_in_mesh(roster, caller.now_ms):
         if any(wire.has_word(person, name) for name in names.searched):
-            kind, match = AccessKind.SESSION, names.match(person)
+            kind = AccessKind.SESSION
+            match = names.match(person)
             yield wire.Access(KIND_NOUNS[kind], person, "restart console", host, kind, match=match)
     for name in names.searched:
         for label in _list_people(roster.ledger, name):

@@ -21,7 +21,9 @@ from broker.wire.access import AccessKind
 from broker.wire.facts import OwnerSet
 from broker.wire.ids import Service
 
-ENTRIES_MAX, PEOPLE_MAX, DETAIL_LENGTH_MAX = 1_000, 10_000, 200
+ENTRIES_MAX = 1_000
+PEOPLE_MAX = 10_000
+DETAIL_LENGTH_MAX = 200
 
 
 @handler(by=Service.CONSOLE, remembered=True, decision=True)
@@ -34,7 +36,8 @@ def set_owner(
     revocation. Nor may a token choose what only others can end with a person.
     """
     roster.node.require_active_primary_role()
-    person, is_limited = owners.parse(request.person), request.by_token_or_session
+    person = owners.parse(request.person)
+    is_limited = request.by_token_or_session
     found = _find(roster.ledger, request, caller.now)
     is_confirmation = found.is_unconfirmed and not is_limited
     if found.people == {person} - {""} and not is_confirmation:
@@ -132,7 +135,8 @@ def _attribute_dashboard_grants(
 
 
 def _iter_credentials(ledger: Ledger, now: int) -> Iterator[wire.OwnedAccess]:
-    details, expiries = {}, {}
+    details = {}
+    expiries = {}
     for scopes, certificate in _iter_dashboard_grants(ledger, now):
         details[certificate.guest_id] = f"dashboard: {', '.join(scopes)}"
         expiries[certificate.guest_id] = certificate.not_after

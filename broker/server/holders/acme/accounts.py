@@ -29,7 +29,8 @@ UPDATE_QUOTA = RateQuota(10, 360_000)
 
 def is_eab_required(acme: ACMEState) -> bool:
     """Return whether new accounts require an invitation (external account binding)."""
-    mode, mesh = acme.settings.acme.mode, acme.node.get_mesh_row()
+    mode = acme.settings.acme.mode
+    mesh = acme.node.get_mesh_row()
     if mode:
         return mode == "invited"
     return mesh is not None and mesh.policy.profile == "my-organization"

@@ -47,7 +47,8 @@ from broker.wire.work import ChallengeValidationResult, ValidateChallenge, WorkF
 RETRY_WINDOW_MS = 30_000
 GRACE_MS = 10_000
 """Extra time for the last validation to finish. One validation takes up to five seconds."""
-RETRY_DELAY_MS, RETRY_DELAY_MS_MAX = 500, 8_000
+RETRY_DELAY_MS = 500
+RETRY_DELAY_MS_MAX = 8_000
 ATTEMPTS_MAX = 1_024
 CHALLENGE_QUOTA = RateQuota(64, 6_000)
 """Challenges per account: a burst that covers the largest order, then ten per minute."""
@@ -181,7 +182,8 @@ def _record_challenge_result(
     elif validation.final or caller.now_ms - attempt.started_ms >= RETRY_WINDOW_MS:
         _fail_challenge(acme, batch, key, validation)
     else:
-        attempt.last_result, attempt.failures = validation, attempt.failures + 1
+        attempt.last_result = validation
+        attempt.failures = attempt.failures + 1
         delay_ms = compute_backoff_ms(attempt.failures, RETRY_DELAY_MS, RETRY_DELAY_MS_MAX)
         remaining_ms = attempt.started_ms + RETRY_WINDOW_MS - caller.now_ms
         attempt.next_ms = Millis(caller.now_ms + min(delay_ms, remaining_ms))

@@ -44,7 +44,8 @@ def verify_account_binding(acme: ACMEState, binding: ExternalAccountBinding) -> 
 
 def _iter_candidate_eab_keys(acme: ACMEState, guest_id: str) -> Iterator[bytes]:
     """Yield the EAB key derived from the active CA, then from the other CA during a rollover."""
-    mesh, unlocked = acme.node.require_active_primary_role(), acme.authority.keys.opened
+    mesh = acme.node.require_active_primary_role()
+    unlocked = acme.authority.keys.opened
     if unlocked is None:
         raise CALockedError(f"the CA key on {acme.node.host} is locked", hint="certmesh ca unlock")
     yield binding_key(unlocked.wrapping_key, mesh.mesh_id, guest_id)

@@ -43,7 +43,8 @@ def create_guest_eab_credentials(
     """
     acme.node.require_active_primary_role()
     acme.authority.get_unlocked_issuer_or_raise()
-    names, below = canonicalize_sans(request.names), canonicalize_sans(request.below)
+    names = canonicalize_sans(request.names)
+    below = canonicalize_sans(request.below)
     if request.own_guests_only:
         require_guest_created_by_caller(
             acme.guests, request.label, names, request.operator, caller.now
@@ -91,7 +92,8 @@ def get_acme_endpoint(
 
 
 def _build_acme_endpoint_view(acme: ACMEState) -> ACMEEndpointsView:
-    mesh, node = acme.node.require_key_holder_role(), acme.node
+    mesh = acme.node.require_key_holder_role()
+    node = acme.node
     name = get_dns_name_shared_by_ca_nodes(acme.authority)
     listen = acme.settings.listen.acme
     others = tuple(holder.endpoint for holder in node.list_other_ca_key_holders())

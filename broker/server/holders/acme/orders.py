@@ -113,10 +113,8 @@ def finalize_order(
     """Issue the order's certificate. A retry with the same key returns the existing result."""
     acme.node.require_active_primary_role()
     account = accounts.authenticate_account(acme, request.signer)
-    order, guest = (
-        get_account_order_or_raise(acme, account, request.order_id),
-        accounts.find_active_guest_for_account(acme, account),
-    )
+    order = get_account_order_or_raise(acme, account, request.order_id)
+    guest = accounts.find_active_guest_for_account(acme, account)
     csr = parse_csr(request.csr)
     if order.serial:
         issued = acme.ledger.get_guest_certificate(order.serial)
@@ -342,10 +340,12 @@ def get_account_order_or_raise(
 def _check_csr_names_match_order(csr: CertificateRequest, names: tuple[str, ...]) -> None:
     """Raise `CSRRejectedError` unless the CSR has exactly the names of the order."""
     common_name = (csr.common_name,) if csr.common_name else ()
-    requested, ordered = set(canonicalize_sans((*common_name, *csr.sans))), set(names)
+    requested = set(canonicalize_sans((*common_name, *csr.sans)))
+    ordered = set(names)
     if requested == ordered:
         return
-    extra, missing = sorted(requested - ordered), sorted(ordered - requested)
+    extra = sorted(requested - ordered)
+    missing = sorted(ordered - requested)
     parts = [f"it adds {', '.join(extra)}"] if extra else []
     parts += [f"it omits {', '.join(missing)}"] if missing else []
     raise errors.CSRRejectedError(

@@ -193,7 +193,8 @@ def _apply_approval_worker_verdict(
 
     If the worker declined to decide, the request stays pending for another worker or an operator.
     """
-    item, node = grant.item, enrollment.node
+    item = grant.item
+    node = enrollment.node
     if not isinstance(item, RequestApproval) or not isinstance(result, ApprovalResult):
         raise make_wrong_result_type_error(result)
     is_meant_for_a_join = item.method == approval.SERVICE_METHOD != result.method
@@ -252,7 +253,9 @@ def queue_join_for_approval(
         ThrottledError: This address is over its quota or already has a request for this name, or
             the invite was used for a request too recently.
     """
-    request, csr, subject = join_approval.request, join_approval.csr, join_approval.subject
+    request = join_approval.request
+    csr = join_approval.csr
+    subject = join_approval.subject
     approval_limits.check_approval_queue_has_room(
         enrollment.ledger.list_pending_approval_sources_and_hosts(), request.source, request.host
     )

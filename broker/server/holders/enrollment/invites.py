@@ -47,7 +47,8 @@ def create_invite(
     enrollment: EnrollmentState, batch: Batch, caller: Caller, request: wire.CreateInvite
 ) -> wire.InviteView:
     """Create a single-use invite for one host name, or a reusable one for a pattern."""
-    mesh, ledger = enrollment.node.require_active_primary_role(), enrollment.ledger
+    mesh = enrollment.node.require_active_primary_role()
+    ledger = enrollment.ledger
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
     if ledger.invite(request.secret_hash) or ledger.get_reusable_invite(request.secret_hash):
         raise errors.ConflictError("this invite already exists")
@@ -111,7 +112,9 @@ def list_invites(
 ) -> wire.InviteListView:
     """Return the newest invites. Reusable ones that are in force come first, however old."""
     enrollment.node.require_key_holder_role()
-    ledger, limit, now = enrollment.ledger, min(request.limit, LISTED_MAX), caller.now
+    ledger = enrollment.ledger
+    limit = min(request.limit, LISTED_MAX)
+    now = caller.now
     in_force = ledger.list_reusable_invites_in_force(now)
     ended = [row for row in ledger.list_reusable_invites(limit) if row not in in_force]
     others: list[InviteRow | ReusableInviteRow] = [*ledger.invites(limit), *ended]
@@ -161,7 +164,8 @@ def revoke_invite_with_members(
         ConflictError: The invite is single-use, or it enrolled this primary.
     """
     enrollment.node.require_active_primary_role()
-    ledger, invite = enrollment.ledger, _find_invite(enrollment, request.invite_id)
+    ledger = enrollment.ledger
+    invite = _find_invite(enrollment, request.invite_id)
     if isinstance(invite, InviteRow):
         raise errors.ConflictError(
             f"the invite for {invite.host} is not reusable",
@@ -225,7 +229,8 @@ def get_enrollment_status(
 
 
 def _describe_enrollment(enrollment: EnrollmentState) -> wire.EnrollmentView:
-    mesh, ledger = enrollment.node.require_key_holder_role(), enrollment.ledger
+    mesh = enrollment.node.require_key_holder_role()
+    ledger = enrollment.ledger
     return wire.EnrollmentView(
         open=mesh.enrollment_open,
         approval=mesh.approval or wrong_codes.is_limit_reached(ledger),
@@ -360,7 +365,8 @@ def finish_totp_rotation(
     mesh = enrollment.node.require_active_primary_role()
     enrollment.authority.get_unlocked_issuer_or_raise()
     enrollment.node.require_no_other_primary_possible(caller.now_ms)
-    keys, unlocked = enrollment.authority.keys, enrollment.authority.keys.opened
+    keys = enrollment.authority.keys
+    unlocked = enrollment.authority.keys.opened
     if unlocked is None:
         raise errors.CALockedError(
             f"the CA key on {enrollment.node.host} is locked", hint="certmesh ca unlock"

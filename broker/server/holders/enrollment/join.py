@@ -402,7 +402,8 @@ def _audit_rejected_join(
 
 def _acquire_audit_quota(enrollment: EnrollmentState, caller: Caller, key: tuple[str, str]) -> bool:
     """Allow at most one row every ten seconds for a source and error code, and fewer over time."""
-    core, now_ms = enrollment.core, caller.now_ms
+    core = enrollment.core
+    now_ms = caller.now_ms
     return (
         core.error_throttle.allow(key, now_ms, REJECTION_AUDIT_INTERVAL_MS)
         and core.write_limiter.try_acquire(key, now_ms, peer_auth.REJECTION_AUDIT_QUOTA)

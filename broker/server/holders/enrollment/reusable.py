@@ -181,11 +181,14 @@ def _is_known_offline(enrollment: EnrollmentState, member: MemberRow, now: UnixS
 def iter_warnings(ledger: Ledger, now: UnixSeconds) -> Iterator[Problem]:
     """Warn about invites that a template still has, but that enroll nobody now or soon."""
     for invite in ledger.list_reusable_invites_in_force(now):
-        left_s, lifetime_s = invite.expires_at - now, invite.expires_at - invite.created_at
+        left_s = invite.expires_at - now
+        lifetime_s = invite.expires_at - invite.created_at
         if ledger.count_invite_uses(invite.invite_id, now) >= invite.uses:
-            code, state = ProblemCode.INVITE_SPENT, "has no uses left"
+            code = ProblemCode.INVITE_SPENT
+            state = "has no uses left"
         elif lifetime_s > DAY_S and left_s <= min(EXPIRY_WARNING_S, lifetime_s // 2):
-            code, state = ProblemCode.INVITE_EXPIRING, f"expires in {format_duration_floor(left_s)}"
+            code = ProblemCode.INVITE_EXPIRING
+            state = f"expires in {format_duration_floor(left_s)}"
         else:
             continue
         action = Action(

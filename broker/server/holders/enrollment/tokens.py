@@ -102,7 +102,8 @@ def revoke_token(
     active = enrollment.ledger.list_active_api_tokens(caller.now)
     matches = [row for row in active if is_called(row, request.name)]
     if not matches:
-        node, ledger = enrollment.node, enrollment.ledger
+        node = enrollment.node
+        ledger = enrollment.ledger
         matches = [row for row in ledger.tokens(LISTED_MAX) if is_called(row, request.name)][:1]
         if not matches or not former_primaries.must_repeat(
             node, ledger.iter_token_records(matches[0].name, RECOVERY_ACTOR)

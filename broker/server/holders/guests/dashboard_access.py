@@ -150,7 +150,9 @@ def withdraw_access(
 ) -> wire.DashboardAccess:
     """Withdraw grants. A withdrawal may be repeated, but a typo is an error."""
     guests.node.require_active_primary_role()
-    ledger, person, serial = guests.ledger, request.person, request.serial
+    ledger = guests.ledger
+    person = request.person
+    serial = request.serial
     rows = [row for row in ledger.list_dashboard_grants(person) if serial in ("", row.serial)]
     if not rows and not ledger.had_dashboard_grant(person, serial):
         subject = f"certificate {serial} of {person}" if serial else person

@@ -84,7 +84,8 @@ def _advise_renewal(node: NodeState, row: inventory.InventoryRow) -> Action:
     if row.way == "csr":
         return Action(f"certmesh device sign {row.holder} CSR{_advise_format(node, row)}")
     if row.way == "made":
-        option, device = _advise_format(node, row), node.ledger.get_guest(row.holder_id)
+        option = _advise_format(node, row)
+        device = node.ledger.get_guest(row.holder_id)
         may_be_phone = device is not None and device.use == "client" and option.endswith("p12")
         advice = "for a phone, use --link in place of --format" if may_be_phone else ""
         return Action(f"certmesh device make {row.holder}{option}", advice=advice)

@@ -126,10 +126,8 @@ def update_names_and_lifetime(
     """
     guests.node.require_no_other_primary_possible(caller.now_ms)
     names = tuple(dict.fromkeys(canonicalize_sans(changed.names)))
-    below, lifetime_s = (
-        normalize_acme_challenge_domains(changed.below),
-        _check_lifetime_within_apple_limit(changed.lifetime_s),
-    )
+    below = normalize_acme_challenge_domains(changed.below)
+    lifetime_s = _check_lifetime_within_apple_limit(changed.lifetime_s)
     changed = replace(changed, names=names, below=below, lifetime_s=lifetime_s)
     before = guests.ledger.get_guest(changed.guest_id)
     assert before is not None

@@ -310,7 +310,8 @@ def _revoke_whole(
 
 
 def _revoke_lost(guests: GuestState, batch: Batch, request: wire.RevokeGuest) -> Ack:
-    node, name = guests.node, request.label
+    node = guests.node
+    name = request.label
     if guests.ledger.member_by_host(name):
         raise NotFoundError(f"{name} is a host, not a device", hint=f"certmesh host revoke {name}")
     at = lost_entries.find_last_loss(node)

@@ -63,10 +63,8 @@ def issue_guest_certificate(
         CSRRejectedError: No certificate can be issued for the CSR.
         ClockSkewError: The local clock is off by more than a day.
     """
-    mesh, issuer = (
-        guests.node.require_active_primary_role(),
-        guests.authority.get_unlocked_issuer_or_raise(),
-    )
+    mesh = guests.node.require_active_primary_role()
+    issuer = guests.authority.get_unlocked_issuer_or_raise()
     if not guest.is_active:
         raise RevokedError(f"{guest.label} was revoked", hint="add it again on the CA")
     reject_compromised_key(guests.ledger, order.request.key_hash)

@@ -46,7 +46,8 @@ def choose_service_label(guests: GuestState, service: str, member: MemberRow, us
 
     A client's label is the identity that proxies admit, so it is never changed.
     """
-    ledger, mesh = guests.ledger, guests.node.require_key_holder_role()
+    ledger = guests.ledger
+    mesh = guests.node.require_key_holder_role()
     other = ledger.find_active_guest_by_label(validate_joining_host_name(service, mesh.domain))
     if other is None and (use == "client" or ledger.member_by_host(service) is None):
         return require_available_guest_label(guests, service)
@@ -76,7 +77,8 @@ def check_names_allowed_and_unused(
     Earlier releases granted wildcards that cover a member's extra names. Such a name still renews
     if it is in `already_granted`.
     """
-    mesh, requested = guests.node.require_key_holder_role(), tuple(names)
+    mesh = guests.node.require_key_holder_role()
+    requested = tuple(names)
     require_sans_allowed(mesh.policy, mesh.domain, requested)
     for name in requested:
         claim = name_registry.NameClaim("granted", guest.guest_id, guest.label, name)
@@ -103,7 +105,8 @@ def require_guest_created_by_caller(
         ForbiddenError: Someone else created this guest, or a guest whose names or domains
             overlap a new name.
     """
-    ledger, mesh = guests.ledger, guests.node.require_active_primary_role()
+    ledger = guests.ledger
+    mesh = guests.node.require_active_primary_role()
     latest = ledger.find_latest_guest_by_label(label)
     affected = {} if latest is None else {latest.guest_id: label}
     for name in canonicalize_sans(names):
@@ -176,7 +179,8 @@ def check_guest_may_use_names(
     Raises:
         NameNotAllowedError: A name is not granted, not validated, in use or against the policy.
     """
-    requested, validated = tuple(names), frozenset(proven)
+    requested = tuple(names)
+    validated = frozenset(proven)
     unproven = [
         name
         for name in list_names_needing_acme_challenge(guest, requested)

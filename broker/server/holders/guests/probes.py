@@ -40,7 +40,8 @@ from broker.wire.work import GuestProbeResult, ProbeGuest, WorkResult
 
 INTERVAL_MS = 3_600_000
 JITTER = 0.1
-FAST_INTERVAL_MS, FAST_PERIOD_S = 60_000, 900
+FAST_INTERVAL_MS = 60_000
+FAST_PERIOD_S = 900
 """After issuance, probe at this interval until the certificate is served or the period ends."""
 QUIET_FAST_INTERVAL_MS = 900_000
 """For mail, database and MQTT servers, which log each connection and may ban the primary."""
@@ -124,14 +125,18 @@ def update_probe_schedule(guests: GuestState, batch: Batch, now_ms: Millis) -> N
 
     New targets, and those of guests whose certificate was renewed, become due.
     """
-    schedule, ledger = guests.probes, guests.ledger
+    schedule = guests.probes
+    ledger = guests.ledger
     if not guests.node.is_active_primary:
-        schedule.checks, schedule.ledger_key = {}, ""
+        schedule.checks = {}
+        schedule.ledger_key = ""
         return
     if schedule.ledger_key == ledger.mesh_state_cache_key:
         return
     spread_ms = 0 if schedule.ledger_key else FIRST_CHECK_SPREAD_MS
-    before, schedule.checks, schedule.ledger_key = schedule.checks, {}, ledger.mesh_state_cache_key
+    before = schedule.checks
+    schedule.checks = {}
+    schedule.ledger_key = ledger.mesh_state_cache_key
     for guest_id, target, revision in ledger.list_probe_targets():
         check = schedule.checks[guest_id, target] = before.get(
             (guest_id, target), ProbeTargetScheduleEntry()
@@ -143,7 +148,8 @@ def update_probe_schedule(guests: GuestState, batch: Batch, now_ms: Millis) -> N
 
 
 def _iter_due_probes(guests: GuestState, caller: Caller) -> Iterator[Candidate]:
-    mesh, checks = guests.node.get_mesh_row(), guests.probes.checks
+    mesh = guests.node.get_mesh_row()
+    checks = guests.probes.checks
     leases = guests.enrollment.processes.leases
     guests.probes.leased = set(filter(leases.is_item_leased, guests.probes.leased))
     if mesh is None or len(guests.probes.leased) >= CONCURRENT_MAX:
@@ -193,7 +199,8 @@ def _mark_guest_probe_running(
     guests.probes.leased.add(key)
     check = guests.probes.checks[key]
     check.due_ms = min(check.due_ms, caller.now_ms)
-    check.is_running, check.is_requested = check.is_running or check.is_requested, False
+    check.is_running = check.is_running or check.is_requested
+    check.is_requested = False
 
 
 def _record_guest_probe_result(

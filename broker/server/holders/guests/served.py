@@ -32,7 +32,8 @@ from broker.wire.facts_guests import GuestCertificateObserved
 from broker.wire.guests import PROBE_PROBLEMS, PROBE_STATES, GuestProbe
 from broker.wire.work import PresentedChain
 
-STALE_GRACE_S, ACME_STALE_GRACE_S = 86_400, 3_600
+STALE_GRACE_S = 86_400
+ACME_STALE_GRACE_S = 3_600
 """How long a new certificate may take to be installed, by hand or by an ACME client."""
 SUBJECT_LENGTH_MAX = 120
 REMARK_LENGTH_MAX = 600
@@ -61,7 +62,8 @@ def choose_worst_observation(
     anchors = read_trust_anchors_from_ledger(guests.authority)
     roots = anchors.all if anchors else ()
     has_several_addresses = len({chain.address for chain in chains if not chain.path}) > 1
-    judged, remarks = [], []
+    judged = []
+    remarks = []
     for chain in chains:
         audience = f" to {chain.key_type} clients" if chain.key_type else ""
         audience += f" at {chain.address}" if has_several_addresses else ""
@@ -119,7 +121,8 @@ def _find_issuer_key_id(guests: GuestState, leaf: x509.Certificate, der: bytes) 
     if known is not None and known.certificate == der:
         extension = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier)
         return extension.value.key_identifier or b""
-    vault, rollover = guests.authority.keys.vault, guests.node.rollover()
+    vault = guests.authority.keys.vault
+    rollover = guests.node.rollover()
     for issuing in (vault and vault.issuing, rollover and rollover.retiring_issuing):
         if issuing:
             try:
@@ -186,7 +189,8 @@ def describe_guest_probe_statuses(
         detail = "; ".join(filter(None, (cause, check.remark)))
         if check.error:
             last_seen = f"; last seen: {state}" if row.fingerprint else ""
-            state, detail = "unreachable", f"{check.error}{last_seen}"
+            state = "unreachable"
+            detail = f"{check.error}{last_seen}"
         probes.append(
             GuestProbe(
                 target=row.target,

@@ -68,7 +68,8 @@ def _choose_labels_to_block(ledger: Ledger, request: wire.BlockPerson) -> list[s
     """
     name = _normalize(request.label)
     users = ledger.list_labels_that_used_name(id_token_rules.normalize_email(name))
-    own, substitute = _find_label(ledger, name), id_token_rules.make_block_label(name)
+    own = _find_label(ledger, name)
+    substitute = id_token_rules.make_block_label(name)
     if not own and (users or request.force) and id_token_rules.is_person_label(name):
         own = name
     elif not own and request.force and id_token_rules.is_person_label(substitute):
@@ -133,7 +134,8 @@ def revoke_ssh_user(
 ) -> SSHRevocationAnswer:
     """Revoke an SSH label or key. A label's owner is blocked too, or they would sign in again."""
     roster.node.require_active_primary_role()
-    ledger, name = roster.ledger, request.label
+    ledger = roster.ledger
+    name = request.label
     is_known = bool(
         _find_label(ledger, name)
         or ("@" in name and ledger.list_labels_that_used_name(_normalize(name)))

@@ -38,7 +38,8 @@ def enable_login(
         StandbyTooOldError: A standby could not replicate sign-ins.
         WithheldError: Another primary may exist.
     """
-    node, ledger = roster.node, roster.ledger
+    node = roster.node
+    ledger = roster.ledger
     node.require_active_primary_role()
     config = _normalize(request.config)
     if config == ledger.get_login_config() and not ledger.is_login_config_restored():

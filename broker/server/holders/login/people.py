@@ -26,7 +26,8 @@ def list_people(
     roster: RosterState, _batch: Batch, caller: Caller, request: wire.ListPeople
 ) -> wire.PeopleView:
     """Return a page of people. The last one also has the keys that `ssh sign` certified."""
-    mesh, ledger = roster.node.require_key_holder_role(), roster.ledger
+    mesh = roster.node.require_key_holder_role()
+    ledger = roster.ledger
     labels = ledger.list_person_labels(request.after, PAGE_MAX)
     people = [_describe(ledger, label, caller.now) for label in labels]
     if is_last := len(labels) < PAGE_MAX:
@@ -44,7 +45,8 @@ def list_people(
 
 
 def _describe(ledger: Ledger, label: str, now: int) -> wire.Person:
-    rows, blocked = ledger.list_login_certificates(label), blocks.list_open_blocks(ledger, label)
+    rows = ledger.list_login_certificates(label)
+    blocked = blocks.list_open_blocks(ledger, label)
     valid_until = max((row.not_after for row in rows if row.is_valid(now)), default=None)
     return wire.Person(
         label,
@@ -64,7 +66,8 @@ def _collect_access(
 ) -> tuple[tuple[wire.RoleAccess, ...], tuple[str, ...]]:
     """Return where each role from the CA `pin` can log in, and the hosts that do not say."""
     hosts: dict[tuple[str, str], list[str]] = {}
-    unreported, restored_at = [], node.restored_at()
+    unreported = []
+    restored_at = node.restored_at()
     for member_id, host in node.ledger.list_active_member_ids_and_hosts():
         report = users.get_host_report(node, member_id, now)
         if report == UNCHECKED or is_silent_since_restore(node, member_id, restored_at):

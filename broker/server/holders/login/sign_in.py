@@ -50,7 +50,9 @@ def sign_in(
         ForbiddenError: The token is stale or used, or the person is blocked or has no role.
         WithheldError: This is a first sign-in, and another primary may exist.
     """
-    mesh, ledger, claims = roster.node.require_active_primary_role(), roster.ledger, request.claims
+    mesh = roster.node.require_active_primary_role()
+    ledger = roster.ledger
+    claims = request.claims
     config = ledger.get_login_config()
     if config is None:
         raise ConflictError("sign-in is disabled", hint="ask the CA's operator to enable it")
@@ -59,10 +61,8 @@ def sign_in(
     id_token_rules.require_fresh_token(claims, caller.now)
     if config.trust_email:
         claims = replace(claims, email_verified=True)
-    person_id, email = (
-        id_token_rules.make_person_id(claims),
-        id_token_rules.get_verified_email(claims),
-    )
+    person_id = id_token_rules.make_person_id(claims)
+    email = id_token_rules.get_verified_email(claims)
     known_label = ledger.get_person_label(person_id)
     label = known_label or id_token_rules.choose_label(claims)
     unverified_email, username = id_token_rules.get_unverified_names(claims)

@@ -148,7 +148,8 @@ def attach_signed_delegation(
     renewal: RenewalState, grant: RemoteWorkerGrant, item: RenewMember, now: UnixSeconds
 ) -> RenewMember:
     """Return `item` with a signed delegation (mandate) to renew the member remotely."""
-    issuer, membership = renewal.authority.get_unlocked_issuer_or_raise(), renewal.node.membership
+    issuer = renewal.authority.get_unlocked_issuer_or_raise()
+    membership = renewal.node.membership
     assert membership is not None, "a primary must have a membership"
     statement = signed_statements.RenewalAuthorization(
         mesh_id=membership.mesh_id,

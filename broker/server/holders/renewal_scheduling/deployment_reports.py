@@ -145,7 +145,8 @@ def _try_consume_journal_quota(
 
     Return whether this report may be journaled, and if so charge it to the quota.
     """
-    was_good, is_good = member.served in DEPLOYED_STATES, report.state in DEPLOYED_STATES
+    was_good = member.served in DEPLOYED_STATES
+    is_good = report.state in DEPLOYED_STATES
     newest = member.current_serial
     if is_good and report.serial == newest and not (was_good and member.served_serial == newest):
         return True

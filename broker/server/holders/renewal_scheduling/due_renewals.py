@@ -240,12 +240,10 @@ def get_own_cert_renewal_due_time(
     ):
         return UnixSeconds(0)
     pulls = renewal.node.role != "primary" if pulls is None else pulls
-    due, for_trust = (
-        renewal.node.own_certificate.compute_renewal_due_time(
-            fraction=get_renew_at_lifetime_fraction(renewal), pulls=pulls
-        ),
-        renewal.authority.trust.due_at,
+    due = renewal.node.own_certificate.compute_renewal_due_time(
+        fraction=get_renew_at_lifetime_fraction(renewal), pulls=pulls
     )
+    for_trust = renewal.authority.trust.due_at
     return due if due is None or for_trust is None else min(due, for_trust)
 
 

@@ -145,7 +145,8 @@ def _check_grace_period(
     if certificate.not_before > caller.now:
         return  # issued while a clock was ahead, so no peer accepts it yet
     overdue_s = caller.now - certificate.not_after
-    grace_s, expiry = mesh.policy.expired_grace_s, _format_utc(certificate.not_after)
+    grace_s = mesh.policy.expired_grace_s
+    expiry = _format_utc(certificate.not_after)
     if overdue_s < 0:
         raise errors.RenewalNotDueError(
             f"the certificate of {member.host} is valid until {expiry}; the CA's time is "

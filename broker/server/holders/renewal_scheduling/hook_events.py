@@ -48,12 +48,15 @@ def detect_hook_events(renewal: RenewalState, batch: Batch) -> None:
     """Detect new hook events and persist them."""
     if renewal.node.membership is None or not renewal.node.own_certificate.present:
         return
-    cache, events = renewal.hook_events, _load_hook_events(renewal)
-    revocation_key, crl_stat = cache.revocation_key, cache.crl_stat
+    cache = renewal.hook_events
+    events = _load_hook_events(renewal)
+    revocation_key = cache.revocation_key
+    crl_stat = cache.crl_stat
 
     def reset_change_detection_after_rollback() -> None:
         """After a ledger rollback, forget the changes just seen so they are detected again."""
-        cache.revocation_key, cache.crl_stat = revocation_key, crl_stat
+        cache.revocation_key = revocation_key
+        cache.crl_stat = crl_stat
 
     batch.on_rollback.append(reset_change_detection_after_rollback)
     updated = _detect_local_node_revocation(renewal, cache, _detect_ca_change(renewal, events))
@@ -74,7 +77,8 @@ def list_runnable_hook_work_items(
         return []
     work = []
     for event in _load_hook_events(renewal).waiting:
-        key, backoff = (HOOK_EVENT, event), renewal.backoff.get((HOOK_EVENT, event))
+        key = (HOOK_EVENT, event)
+        backoff = renewal.backoff.get((HOOK_EVENT, event))
         if not renewal.processes.leases.is_item_leased(key) and (
             backoff is None or backoff.has_elapsed(caller.now_ms)
         ):
@@ -185,7 +189,8 @@ def _detect_crl_change(
 
 
 def _is_local_node_revoked(renewal: RenewalState, member_id: str) -> bool:
-    bundle, serial = renewal.node.mesh_view.bundle, renewal.node.own_certificate.serial
+    bundle = renewal.node.mesh_view.bundle
+    serial = renewal.node.own_certificate.serial
     if bundle is not None and (
         member_id in bundle.revoked_members or serial in bundle.revoked_serials
     ):

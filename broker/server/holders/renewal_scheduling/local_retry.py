@@ -51,7 +51,8 @@ def adjust_due_time(renewal: RenewalState, due_at: UnixSeconds | None) -> UnixSe
 
 def extend_backoff(renewal: RenewalState, caller: Caller) -> None:
     """Extend the backoff for this node's own renewal after a failed deployment."""
-    settings, own = renewal.settings.renewal, renewal.node.own_certificate
+    settings = renewal.settings.renewal
+    own = renewal.node.own_certificate
     renewal.backoff[OWN_CERTIFICATE_KEY] = renewal.backoff.get(
         OWN_CERTIFICATE_KEY, Backoff()
     ).compute_next_backoff_after_failure(

@@ -64,7 +64,8 @@ def get_active_issuing_certificates(renewal: RenewalState) -> set[bytes]:
 
     The newest bundle is not consulted, because it may predate the end of a rollover.
     """
-    rollover, vault = renewal.node.rollover(), renewal.authority.get_current_vault()
+    rollover = renewal.node.rollover()
+    vault = renewal.authority.get_current_vault()
     both = {rollover.issuing, rollover.retiring_issuing} if rollover is not None else set()
     return {vault.issuing if vault else b"", *both} - {b""}
 
@@ -73,7 +74,8 @@ def require_revocations_known(
     renewal: RenewalState, policy: Policy, certificate: CertificateRow, now: int
 ) -> None:
     """After a restore, reject an absent host until another host or the operator has had a say."""
-    restore, host = renewal.failover.restored, certificate.host
+    restore = renewal.failover.restored
+    host = certificate.host
     if restore is None or host not in restore.mark.silent:
         return
     if _has_witness(renewal, set(restore.mark.silent)):
@@ -88,7 +90,8 @@ def require_revocations_known(
 
 def _has_witness(renewal: RenewalState, silent: set[str]) -> bool:
     """Return whether a host from before the restore has shown its trust bundle since."""
-    ledger, restored_at = renewal.ledger, renewal.node.restored_at() or 0
+    ledger = renewal.ledger
+    restored_at = renewal.node.restored_at() or 0
     candidates = ledger.list_active_members_page("", len(silent) + WITNESS_CANDIDATES_MAX)
     for member_id, host in candidates:
         query = renewal.failover.bundle_queries.get(host)

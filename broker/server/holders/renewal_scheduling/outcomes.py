@@ -73,7 +73,8 @@ def _record_renewal_metrics(
     grant: WorkLease,
     result: work.InstallResult | work.WorkFailed,
 ) -> None:
-    meter, took_ms = renewal.core.meter, caller.now_ms - grant.granted_ms
+    meter = renewal.core.meter
+    took_ms = caller.now_ms - grant.granted_ms
     outcome = get_metric_label(result)
 
     def update_metrics() -> None:
@@ -140,7 +141,8 @@ def _handle_renewal_success(
     grant: WorkLease,
     installed: work.InstallResult,
 ) -> None:
-    member_id, node = _get_id_of_member_being_renewed(renewal, grant), renewal.node
+    member_id = _get_id_of_member_being_renewed(renewal, grant)
+    node = renewal.node
     if member_id and node.is_active_primary:
         try:
             report = (installed.serial, installed.state, installed.detail)

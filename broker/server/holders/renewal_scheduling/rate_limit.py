@@ -28,7 +28,8 @@ FORCED_RETRY_MS = 15_000
 
 def get_member_interval_ms(renewal: RenewalState) -> int:
     """Return the minimum interval between renewal attempts for a member."""
-    mesh, settings = renewal.node.get_mesh_row(), renewal.settings
+    mesh = renewal.node.get_mesh_row()
+    settings = renewal.settings
     lifetime_s = mesh.policy.leaf_lifetime_s if mesh else settings.policy.leaf_lifetime.s
     return renewal_schedule.compute_min_interval_ms(settings.renewal.attempt_every.ms, lifetime_s)
 
@@ -93,7 +94,8 @@ def _get_due_time_without_jitter(renewal: RenewalState, newest: CertificateRow) 
 
 def get_own_interval_ms(renewal: RenewalState) -> int:
     """Return the minimum interval between this node's own renewal attempts."""
-    own, interval_ms = renewal.node.own_certificate, renewal.settings.renewal.attempt_every.ms
+    own = renewal.node.own_certificate
+    interval_ms = renewal.settings.renewal.attempt_every.ms
     if not own.present or own.not_before is None or own.not_after is None:
         return interval_ms
     return renewal_schedule.compute_min_interval_ms(
@@ -105,7 +107,8 @@ def get_earliest_own_ms(renewal: RenewalState, now_ms: Millis, now: UnixSeconds)
     """Return the earliest boot-clock time for this node's next renewal, ignoring backoff."""
     if _is_primary_under_old_root(renewal) and OWN_CERTIFICATE_KEY not in renewal.backoff:
         return now_ms  # new invites pin the new root, so no host can join until this renewal
-    own, interval_ms = renewal.node.own_certificate, get_own_interval_ms(renewal)
+    own = renewal.node.own_certificate
+    interval_ms = get_own_interval_ms(renewal)
     allowed_at_ms = renewal.rate_limiter.get_next_allowed_attempt_ms(
         _OWN_RATE_LIMIT_KEY, interval_ms
     )

@@ -25,7 +25,8 @@ from broker.wire.fact_levels import OWNERS_LEVEL
 from broker.wire.facts import ServiceRenewalRequested
 from broker.wire.ids import Service
 
-OFFER_S, KEEP_S = 120, 3_600
+OFFER_S = 120
+KEEP_S = 3_600
 REQUEST_ID_BYTES = 8
 
 
@@ -33,7 +34,9 @@ REQUEST_ID_BYTES = 8
 def request_service_renewal(
     renewal: RenewalState, batch: Batch, caller: Caller, request: wire.RequestServiceRenewal
 ) -> Ack:
-    node, host, label = renewal.node, request.host, request.label
+    node = renewal.node
+    host = request.host
+    label = request.label
     node.require_active_primary_role()
     member = renewal.ledger.member_by_host(host)
     if member and (obstacle := find_obstacle(node, member, caller.now)):
@@ -74,7 +77,8 @@ def get_progress(
     key = (member_id, label)
     if (asked := renewal.asked.get(key)) is None:
         return None
-    progress, report = asked.progress, renewal.node.deployments.find_report(member_id, label)
+    progress = asked.progress
+    report = renewal.node.deployments.find_report(member_id, label)
     if report is None or not 0 <= now - progress.at < KEEP_S:
         del renewal.asked[key]
         return None

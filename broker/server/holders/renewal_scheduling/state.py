@@ -113,7 +113,8 @@ class RenewalState(Subsystem):
 
     def request_forced_renewal(self) -> None:
         """Have the next renewal worker renew this node's certificate, even if it is not due."""
-        self.force_renewal, self.forced_after_lease = True, self.processes.leases.last_lease_id
+        self.force_renewal = True
+        self.forced_after_lease = self.processes.leases.last_lease_id
 
     def complete_forced_renewal(self, lease_id: int) -> None:
         """Clear the forced-renewal flag, unless it was set after work lease `lease_id` began."""

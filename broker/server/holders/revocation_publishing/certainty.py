@@ -17,7 +17,8 @@ from broker.wire.ocsp import OCSPRefusal
 
 def find_doubt(publishing: PublishingState, caller: Moment) -> OCSPRefusal:
     """Return why this node may be unaware of a revocation, or "" if it knows them all."""
-    node, election = publishing.node, publishing.node.election
+    node = publishing.node
+    election = publishing.node.election
     if node.hold_reason():
         return "recovering"
     if election is None or not node.is_active_primary:
@@ -59,7 +60,9 @@ def _may_members_know_more(
     A rollback looks like any other start until a member's heartbeat reveals it. The
     heartbeats of the `excused` hosts are not awaited, nor those of hosts known to be off.
     """
-    node, failover, started_ms = publishing.node, publishing.failover, publishing.core.started_ms
+    node = publishing.node
+    failover = publishing.failover
+    started_ms = publishing.core.started_ms
     if list_members_silent_since_restore(publishing) or member_queries.has_pending_fetches(
         failover
     ):

@@ -148,7 +148,8 @@ def _iter_key_holders_before(node: NodeState, position: tuple[int, int]) -> Iter
 def _iter_outdated(
     publishing: PublishingState, caller: Moment, member_id: str, host: str, *due: tuple[int, int]
 ) -> Iterator[str]:
-    node, (for_node, for_proxy, for_sshd, for_ssh) = publishing.node, due
+    node = publishing.node
+    (for_node, for_proxy, for_sshd, for_ssh) = due
     if host == node.host:
         crl_number = proxy_checks.get_crl_number_in_use(publishing, caller.now_ms)
     elif (presence := node.presence.get(member_id)) is not None:

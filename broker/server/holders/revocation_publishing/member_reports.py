@@ -61,7 +61,8 @@ def apply_revocations_reported_by_member(
             raise
         reject_revoked_peer(publishing.node, batch, caller, request.peer)
         _take_from_quota(publishing, caller, "unknown")
-        host, raw = request.peer.host, request.proof.bundle
+        host = request.peer.host
+        raw = request.proof.bundle
         body = verify_trust_bundle_from_peer(publishing.authority, raw, caller.now)
         lost_revocations.apply_bundle(publishing.failover, batch, caller.now, host, body)
         return _build_reply(publishing, batch, caller)

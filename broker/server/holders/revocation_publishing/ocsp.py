@@ -35,7 +35,8 @@ def get_ocsp_response(
     publishing: PublishingState, _batch: Batch, caller: Caller, request: GetOCSPResponse
 ) -> OCSPReply:
     """Sign a certificate's status, or say why this node cannot."""
-    node, authority = publishing.node, publishing.authority
+    node = publishing.node
+    authority = publishing.authority
     if node.role not in {"primary", "standby"}:
         holders = sorted(node.list_other_ca_key_holders(), key=lambda one: one.role != "primary")
         # The first address of each comes first, so that a dead node's others delay nothing.

@@ -18,12 +18,14 @@ class RevocationPositions:
     def __init__(self) -> None:
         self._newest: dict[str, tuple[int, int]] = {}
         self._times: dict[str, int] = {}
-        self._sequence, self._hash = 0, ""
+        self._sequence = 0
+        self._hash = ""
 
     def advance(self, ledger: Ledger, until: float = float("inf")) -> None:
         """Take in the revocations that were written up to the time `until`."""
         if ledger.get_row_hash_at_sequence(self._sequence) != self._hash:  # a rollback or a merge
-            self._newest, self._sequence = {}, 0
+            self._newest = {}
+            self._sequence = 0
         last = ledger.get_last_bundle_change_sequence()
         for term, sequence, at, payload in ledger.list_revocation_rows(self._sequence, last):
             if at > until:
@@ -37,7 +39,8 @@ class RevocationPositions:
                 isinstance(fact, facts.GuestRevoked) and not fact.serial
             ):
                 self._note_name(_shorten(fact.label), at)
-        self._sequence, self._hash = last, ledger.get_row_hash_at_sequence(last)
+        self._hash = ledger.get_row_hash_at_sequence(last)
+        self._sequence = last
 
     def find_newest(self, events: Iterable[str]) -> tuple[int, int]:
         """Return the term and sequence of the newest revocation of these kinds."""

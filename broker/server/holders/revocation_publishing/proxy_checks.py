@@ -22,7 +22,8 @@ from broker.wire.base import Ack
 from broker.wire.events import DeploymentsChanged
 from broker.wire.ids import Service
 
-HOLDERS_MAX, BLOCKS_MAX = 12_000, 2_000
+HOLDERS_MAX = 12_000
+BLOCKS_MAX = 2_000
 """Twice what a bundle holds. With its serials, that still fits in one message."""
 LOCAL_OPEN_SITES = "check.open_sites"
 SITES_TTL_MS = 120_000
@@ -60,7 +61,8 @@ def report_sites(
 ) -> Ack:
     """A site stays open, also across a restart, until the check has refused a request to it."""
     before = list_open_sites(publishing)
-    publishing.sites, publishing.sites_until_ms = request, caller.now_ms + SITES_TTL_MS
+    publishing.sites = request
+    publishing.sites_until_ms = caller.now_ms + SITES_TTL_MS
     still_open = (site for site in before if site not in request.enforcing)
     if set(after := [*request.admitting, *still_open]) != set(before):
         kept = list(dict.fromkeys(after))[: wire.SITES_MAX]
@@ -86,7 +88,8 @@ def _list_revoked_holders(node: NodeState) -> wire.RevokedHolders:
     listed: dict[str, int] = {}
     for bundle in filter(None, (node.mesh_view.unstored_bundle, node.mesh_view.bundle)):
         listed |= revocations.list_revocations_in_bundle(bundle)
-    holder_ids, people = [], []
+    holder_ids = []
+    people = []
     for key in listed | node.mesh_view.revocations.omitted:
         kind, _, identifier = key.partition(":")
         if kind in {revocations.MEMBER_KIND, "guest"}:
@@ -109,7 +112,8 @@ def list_checking_nodes(
     publishing: PublishingState, batch: Batch, caller: Caller, _request: wire.ListCheckingNodes
 ) -> wire.CheckingNodesView:
     """List the nodes whose last heartbeat reported a running check."""
-    node, ledger = publishing.node, publishing.ledger
+    node = publishing.node
+    ledger = publishing.ledger
     node.require_active_primary_role()
     own = get_crl_number_in_use(publishing, caller.now_ms)
     nodes = []
@@ -131,7 +135,8 @@ def list_checking_nodes(
     version = (ledger.term, ledger.get_last_bundle_change_sequence())
     is_current = crls is not None and crls.crl and (crls.term, crls.bundle_sequence) == version
     # A host may have enabled the check after the backup that its last report comes from.
-    known, since = {node.host, *(each.host for each in nodes)}, node.restored_at() or 0
+    known = {node.host, *(each.host for each in nodes)}
+    since = node.restored_at() or 0
     unreported = sorted(
         host
         for member_id, host in ledger.list_active_member_ids_and_hosts()

@@ -41,18 +41,18 @@ def get_ca_certificates_and_crls(
     membership = publishing.node.membership
     if membership is None:
         raise errors.NoMeshError("this host belongs to no mesh")
-    issuing, anchors = (
-        crl.get_issuing_certificate_der(publishing.authority),
-        trust.read_from_membership(membership),
-    )
-    root, crls = anchors.pinned, crl.get_or_sign_crls(publishing.authority, batch, caller.now)
+    issuing = crl.get_issuing_certificate_der(publishing.authority)
+    anchors = trust.read_from_membership(membership)
+    root = anchors.pinned
+    crls = crl.get_or_sign_crls(publishing.authority, batch, caller.now)
     next_root = next((other for other in anchors.others if is_newer_certificate(other, root)), b"")
     retiring = _find_retiring_issuing(publishing, anchors)
     if crls is None:
         return wire.CACertificatesAndCRLsReply(
             root, issuing, b"", 0, next_root=next_root, retiring_issuing=retiring
         )
-    bundle, omitted_bytes = publishing.node.mesh_view.bundle, 0
+    bundle = publishing.node.mesh_view.bundle
+    omitted_bytes = 0
     if len(crls.crl) + sum(map(len, crls.others)) > PART_BYTES:
         omitted_bytes = len(_encode_crls(crls))
     return wire.CACertificatesAndCRLsReply(
@@ -117,7 +117,8 @@ def install_crl(
     membership = publishing.node.membership
     if membership is None:
         raise errors.NoMeshError("this host belongs to no mesh")
-    received, publishing.partial_crls = publishing.partial_crls, b""
+    received = publishing.partial_crls
+    publishing.partial_crls = b""
     if request.after > len(received):
         raise errors.MalformedMessageError("a part of the revocation lists arrived out of order")
     combined = received[: request.after] + request.lists

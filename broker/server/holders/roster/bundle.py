@@ -140,7 +140,8 @@ def activate_trust_bundle(roster: RosterState, raw: bytes, body: wire.TrustBundl
     node = roster.node
     newer_term = body.head.term >= node.term
     is_rebuilt = _revokes_former_signer(body, node.mesh_view.bundle)
-    node.mesh_view.bundle, node.mesh_view.bundle_bytes = body, raw
+    node.mesh_view.bundle = body
+    node.mesh_view.bundle_bytes = raw
     if node.mesh_view.newest_bundle is body:
         node.mesh_view.unstored_bundle = None
     node.mesh_view.term = max(node.mesh_view.term, body.head.term)
@@ -187,7 +188,8 @@ def _check_offered_bundle_is_newer(
 
     Raises: BundleRejectedError: It is older, or has different content under the same version.
     """
-    old, new = wire.get_bundle_version(installed), wire.get_bundle_version(offered)
+    old = wire.get_bundle_version(installed)
+    new = wire.get_bundle_version(offered)
     if new < old:
         raise BundleRejectedError(
             f"{source} offered bundle {new}, but this host already has {old}",

@@ -307,10 +307,8 @@ def _record_served_cert(
     roster: RosterState, batch: Batch, member: MemberRow, request: RecordHeartbeat
 ) -> None:
     """Treat a heartbeat as a deployment report, so that a lost report is repaired."""
-    unwritten, reported = (
-        roster.core.write_limiter.get_deferred_cert_report(member.member_id),
-        (request.served_serial, request.served),
-    )
+    unwritten = roster.core.write_limiter.get_deferred_cert_report(member.member_id)
+    reported = (request.served_serial, request.served)
     is_unchanged = (member.served_serial, member.served) == reported
     if is_unchanged and unwritten is None and not member.last_error:
         return
@@ -362,7 +360,8 @@ def prepare_heartbeat(
         # The node cannot assess its health, and the primary would take an old report as current.
         raise UnavailableError("this host sends no heartbeats without its database")
     membership = node.membership
-    own, view = node.own_certificate, node.mesh_view
+    own = node.own_certificate
+    view = node.mesh_view
     targets: tuple[NodeEndpoint, ...] = ()
     elsewhere: tuple[NodeEndpoint, ...] = ()
     endpoint = None
@@ -415,7 +414,8 @@ def prepare_heartbeat(
 
 def _get_primary_id_if_standby(node: NodeState) -> str:
     """On a standby, return the member ID of the primary. Otherwise return ""."""
-    primary, bundle = node.get_remote_primary_endpoint(), node.mesh_view.bundle
+    primary = node.get_remote_primary_endpoint()
+    bundle = node.mesh_view.bundle
     if node.role != "standby" or primary is None or bundle is None:
         return ""
     return next((h.member_id for h in bundle.key_holders if h.endpoint.host == primary.host), "")
@@ -425,7 +425,8 @@ def _find_unresponsive_key_holders(
     node: NodeState, targets: list[str], now_ms: Millis
 ) -> tuple[str, ...]:
     """Return the key holders that have not answered heartbeats for a grace period."""
-    before, grace_ms = node.mesh_view.answered_ms, node.settings.failover.grace.ms
+    before = node.mesh_view.answered_ms
+    grace_ms = node.settings.failover.grace.ms
     answered_ms = node.mesh_view.answered_ms = {host: before.get(host, now_ms) for host in targets}
     silent = (host for host, at_ms in answered_ms.items() if now_ms - at_ms > grace_ms)
     return tuple(silent)[:UNREACHABLE_KEY_HOLDERS_MAX]
@@ -445,7 +446,8 @@ def handle_heartbeat_reply(
             own.
     """
     node = roster.node
-    answer, view = request.answer, node.mesh_view
+    answer = request.answer
+    view = node.mesh_view
     observation = verify_peer_heartbeats_and_journal_head(
         roster.failover, caller.now_ms, request.host, answer.gossip
     )
@@ -519,7 +521,8 @@ def record_own_membership_rejected(
 
 def _record_standby_nomination(roster: RosterState, batch: Batch, *, offered: bool) -> None:
     """Record whether the primary has nominated this member as a standby."""
-    view, nominated = roster.node.mesh_view, offered and roster.node.role == "member"
+    view = roster.node.mesh_view
+    nominated = offered and roster.node.role == "member"
     if nominated and not view.nominated:
         batch.on_rollback.append(partial(setattr, view, "nominated", view.nominated))
         batch.publish(RosterSyncRequested())
@@ -545,7 +548,9 @@ def _update_primary_endpoint(
 ) -> None:
     """Store the endpoint of the verified primary. TLS will check its name at those addresses."""
     node = roster.node
-    endpoint, view, membership = answer.primary, node.mesh_view, node.membership
+    endpoint = answer.primary
+    view = node.mesh_view
+    membership = node.membership
     if endpoint is None or not endpoint.addresses or membership is None:
         return
     leader = node.election.leader if node.election else None

@@ -83,7 +83,8 @@ def sign_new_name_for_renamed_member(
 
     The old name may appear in either its certificate or its heartbeat.
     """
-    issuer, membership = roster.authority.keys.issuer, roster.node.membership
+    issuer = roster.authority.keys.issuer
+    membership = roster.node.membership
     reported_names = {request.peer.host, request.endpoint.host if request.endpoint else member.host}
     if (
         not roster.node.is_active_primary
@@ -117,7 +118,8 @@ def apply_primary_signed_host_rename(
         return
     if statement.member_id != membership.member_id:
         return
-    version, host = (statement.term, statement.sequence), statement.host
+    version = (statement.term, statement.sequence)
+    host = statement.host
     if host != membership.host:
         if version > _get_journal_position_of_last_rename(roster):
             batch.set_node_local_value(LOCAL_NAME, encode_untagged_struct(statement))
@@ -145,7 +147,8 @@ def symlink_renamed_certificate_directory(root: Path, old: str, new: str) -> Non
     Creating a symlink is atomic, so neither name is ever without a certificate, and services
     configured with the old path keep working.
     """
-    store, link = (root / old).resolve(), root / new
+    store = (root / old).resolve()
+    link = root / new
     if not store.is_dir() or link.resolve() == store:
         return
     if os.path.lexists(link):
@@ -175,7 +178,8 @@ def _apply_new_host_name(roster: RosterState, host: str, name: str) -> None:
     node = roster.node
     assert node.membership is not None
     # Reread the membership: a bundle in the same batch may have changed the trusted roots.
-    before, renamed = node.host, replace(node.membership, host=host, server_name=name)
+    before = node.host
+    renamed = replace(node.membership, host=host, server_name=name)
     try:
         symlink_renamed_certificate_directory(roster.paths.certificates, before, renamed.host)
         write_membership(roster.paths, renamed)

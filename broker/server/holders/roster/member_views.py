@@ -50,11 +50,10 @@ class MemberSummaryBuilder:
     def build_member_list_entry(
         self, row: MemberRow, certificate: CertificateRow | None
     ) -> MemberListEntry:
-        row, seen_at = (
-            deployment_reports.overlay_latest(self._roster.renewal, row),
-            get_last_seen_time(self._roster.node, row, self._now),
-        )
-        active, end = row.state == "active", self.get_earliest_expiry(row)
+        seen_at = get_last_seen_time(self._roster.node, row, self._now)
+        row = deployment_reports.overlay_latest(self._roster.renewal, row)
+        active = row.state == "active"
+        end = self.get_earliest_expiry(row)
         delivery = compute_deployment_status(
             self._build_deployment_status_inputs(row, certificate, seen_at), self._now
         )
@@ -66,7 +65,8 @@ class MemberSummaryBuilder:
             self._get_member_heartbeat_timeout_s(row),
             expired=delivery == "expired",
         )
-        node, timeout_s = self._roster.node, self._get_member_heartbeat_timeout_s(row)
+        node = self._roster.node
+        timeout_s = self._get_member_heartbeat_timeout_s(row)
         offline = is_overdue(node, seen_at, timeout_s, row, self._now)
         if state == "up" and offline:
             state = "away"
@@ -127,10 +127,8 @@ class MemberSummaryBuilder:
         A CA-initiated renewal starts slightly earlier, by a random jitter that spreads out
         renewals.
         """
-        issued_at, not_after = (
-            UnixSeconds(certificate.not_before + BACKDATE_S),
-            certificate.not_after,
-        )
+        issued_at = UnixSeconds(certificate.not_before + BACKDATE_S)
+        not_after = certificate.not_after
         if self._fraction is None or not_after <= issued_at:
             return certificate.renew_at
         planned = compute_renewal_due_time(
@@ -191,7 +189,8 @@ def build_member_summary(
 def build_local_node_summary(roster: RosterState, now: UnixSeconds) -> MemberListEntry | None:
     """Build this node's own summary from its live certificate, or None outside a mesh."""
     node = roster.node
-    membership, own = node.membership, node.own_certificate
+    membership = node.membership
+    own = node.own_certificate
     if membership is None:
         return None
     serving = own.serving_until or own.not_after if own.present else None

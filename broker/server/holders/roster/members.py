@@ -248,7 +248,8 @@ def revoke_member(
         fact = MemberRevoked(member.member_id, member.host, reason)
         record_revocation(roster.ledger, batch, fact, request.operator)
     if not request.dry_run:
-        node, operator = roster.node, request.operator
+        node = roster.node
+        operator = request.operator
         is_new |= theft_reviews.open_if_stolen(node, batch, member.member_id, reason, operator)
         is_new |= lost_entries.revoke_name(node, batch, member.host, reason, operator)
     require_recorded(roster.ledger, used, member.host)

@@ -102,7 +102,9 @@ def list_restore_steps(
     `gone` are the addresses in its certificate that the new machine lacks, and `addresses` are
     those that it has.
     """
-    member, mesh, steps = host.member, host.mesh, []
+    member = host.member
+    mesh = host.mesh
+    steps = []
     if gone:
         allowed = build_policy_allowed_host_sans(mesh.policy, member.host, mesh.domain, addresses)
         added = [name for name in allowed if is_ip_address(name) and name not in member.sans]
@@ -134,7 +136,8 @@ def _cut_to_fit(steps: Iterable[ReplacementStep]) -> tuple[ReplacementStep, ...]
 
 
 def _iter_rejoin_steps(host: LostHost) -> Iterator[ReplacementStep]:
-    ledger, member = host.ledger, host.member
+    ledger = host.ledger
+    member = host.member
     if names := _list_extra_names(host.mesh, member):
         yield _on_key_holder("host", "names", member.host, *_repeat("--add", names))
     yield from _iter_setup_steps(host)
@@ -205,7 +208,9 @@ def _is_removed_standby(ledger: Ledger, member: MemberRow) -> bool:
 
 def iter_services(host: LostHost) -> Iterator[ServiceSteps]:
     """Yield the steps of the services that get their certificates from the CA."""
-    ledger, mesh, member = host.ledger, host.mesh, host.member
+    ledger = host.ledger
+    mesh = host.mesh
+    member = host.member
     row = host.deployments.get(member.member_id)
     reports = {report.label: report for report in row.reports} if row else {}
     if member.state == "active":

@@ -37,7 +37,8 @@ def report_sessions(
     roster: RosterState, batch: Batch, caller: Caller, request: ReportDashboardSessions
 ) -> Ack:
     is_first = caller.now_ms >= roster.sessions_until_ms
-    roster.sessions, roster.sessions_until_ms = request.sessions, caller.now_ms + REPORT_TTL_MS
+    roster.sessions = request.sessions
+    roster.sessions_until_ms = caller.now_ms + REPORT_TTL_MS
     if (people := list_people(roster, caller.now_ms)) != roster.announced_people or is_first:
         roster.announced_people = people
         batch.publish(DeploymentsChanged())  # sends a heartbeat now

@@ -114,7 +114,8 @@ def publish_ssh_ca_keys_in_bundle(roster: RosterState, batch: Batch) -> None:
 
 def derive_unpublished_ssh_ca_keys(roster: RosterState) -> dict[str, SSHAuthority]:
     """Return, by pin, the SSH keys of the unlocked CAs that the ledger does not have."""
-    published, rollover = roster.ledger.list_ssh_authorities(), roster.node.rollover()
+    published = roster.ledger.list_ssh_authorities()
+    rollover = roster.node.rollover()
     issuers = [roster.authority.keys.issuer]
     if rollover is not None and not {rollover.pin, rollover.retiring_pin} <= published.keys():
         issuers.append(unlock_inactive_ca_issuer(roster.authority))
@@ -154,10 +155,12 @@ def update_published_ssh_ca_keys(roster: RosterState, batch: Batch) -> None:
 
     A ledger with SSH revocations but no keys was restored from a backup that predates them.
     """
-    node, ledger = roster.node, roster.ledger
+    node = roster.node
+    ledger = roster.ledger
     if not node.is_active_primary:
         return
-    rollover, bundle = node.rollover(), node.mesh_view.bundle
+    rollover = node.rollover()
+    bundle = node.mesh_view.bundle
     if rollover is None and (bundle is None or bundle.ssh or not bundle.other_revocations):
         return  # the usual case needs no query
     published = ledger.list_ssh_authorities()

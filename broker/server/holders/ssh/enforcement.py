@@ -45,16 +45,15 @@ def summarize(
     hosts: dict[_State, list[str]] = {"lacking": [*rejected]}
     timeout_s = compute_possibly_online_timeout_s(node)
     unreported = {row.host for row in list_unreported_key_holders(node)}
-    since, former = node.restored_at(), list_former_hosts(node)
+    since = node.restored_at()
+    former = list_former_hosts(node)
     for member_id, host in node.ledger.list_active_member_ids_and_hosts():
         if host in rejected and peer_auth.has_lost_renewal(node, host):
             continue
         if is_silent_since_restore(node, member_id, since):
             unreported.add(host)  # it may have enabled SSH after the backup
-        report, presence = (
-            get_member_ssh_status_report(node, member_id),
-            node.presence.get(member_id),
-        )
+        report = get_member_ssh_status_report(node, member_id)
+        presence = node.presence.get(member_id)
         if report is None:
             # A host with a certificate may not have reported yet, as after a restore.
             rows = node.ledger.list_ssh_certificates_of_holder(member_id)

@@ -82,7 +82,8 @@ def certify_ssh_host(
         )
     lifetime_s = max(mesh.policy.leaf_lifetime_s, LIFETIME_S_MIN)
     if not any(row.is_current and row.is_revoked for row in rows):
-        limiter, name = roster.core.write_limiter, f"sshd on {member.host}"
+        limiter = roster.core.write_limiter
+        name = f"sshd on {member.host}"
         issuance_quota.take(limiter, member.member_id, name, lifetime_s, caller.now_ms)
     not_before = UnixSeconds(caller.now - BACKDATE_S)
     not_after = UnixSeconds(caller.now + lifetime_s)

@@ -48,7 +48,8 @@ def revoke_ssh_user(
         StandbyTooOldError: A standby could not replicate any of it.
     """
     roster.node.require_active_primary_role()
-    ledger, keys = roster.ledger, _find_keys_to_revoke(roster, request)
+    ledger = roster.ledger
+    keys = _find_keys_to_revoke(roster, request)
     usage: SSHUsage = "host" if request.host_key else "user"
     wanted, is_new = _plan_records(roster, caller, request, usage, keys)
     possible, obstacles = _select_possible(roster, caller, wanted)
@@ -159,7 +160,8 @@ def plan_label_revocation(
 
 
 def _find_keys_to_revoke(roster: RosterState, request: wire.RevokeSSHUser) -> tuple[str, ...]:
-    ledger, label = roster.ledger, request.label
+    ledger = roster.ledger
+    label = request.label
     if bool(label) == bool(request.key_hash) or (label and request.host_key):
         raise MalformedMessageError("specify either a label or a key")
     if request.key_hash:
@@ -236,7 +238,8 @@ def revoke_ssh_ca(
     Raises:
         ConflictError: No CA was replaced.
     """
-    mesh, ledger = roster.node.require_active_primary_role(), roster.ledger
+    mesh = roster.node.require_active_primary_role()
+    ledger = roster.ledger
     rollover = roster.node.rollover()
     published = ledger.list_ssh_authorities() | authority.derive_unpublished_ssh_ca_keys(roster)
     in_use = {mesh.pin, rollover.pin if rollover is not None else ""}

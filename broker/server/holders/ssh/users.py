@@ -45,7 +45,8 @@ def sign_ssh_user_key(
         WithheldError: This is not a renewal, and another primary may exist.
     """
     roster.node.require_active_primary_role()
-    label, roles = request.label, tuple(sorted(set(request.roles)))
+    label = request.label
+    roles = tuple(sorted(set(request.roles)))
     for name in (label, *roles):
         if not re.fullmatch(wire.NAME_PATTERN, name):
             raise NameNotAllowedError(

@@ -50,8 +50,10 @@ class LeaderLease:
     """
 
     def __init__(self, node: str, host: str, duration_ms: int, release: int) -> None:
-        self._node, self._host = node, host
-        self._duration_ms, self._release = duration_ms, release
+        self._node = node
+        self._host = host
+        self._duration_ms = duration_ms
+        self._release = release
 
     def renew(self, session: PostgresSession, term: int) -> bool:
         """Renew the lease for `term` and lock it until the transaction ends."""
@@ -78,7 +80,8 @@ class LeaderLease:
         if release != self._release:
             raise session.DatabaseError(f"the database schema has changed to version {release}")
         is_free = holder in {"", NO_HOLDER} or left_ms <= 0
-        is_own, is_retired = holder == self._node, holder.startswith("=")
+        is_own = holder == self._node
+        is_retired = holder.startswith("=")
         return LeaderLeaseRow(host, term, successor, left_ms, is_own, is_free, is_retired)
 
     def _update_lease_row(self, session: PostgresSession, statement: str, term: int) -> bool:

@@ -83,7 +83,8 @@ class SQLiteJournalArchive:
             LedgerDamagedError: The preceding rows are not in the archive.
             StorageError: The write failed, and nothing was written.
         """
-        after, previous = rows[0].sequence - 1, rows[0].previous_hash
+        after = rows[0].sequence - 1
+        previous = rows[0].previous_hash
         before = self.row(after) if after else None
         if before is not None and before.hash != previous:
             raise self._make_unreadable_rows_error(1, after, "they belong to a different journal")

@@ -166,7 +166,8 @@ def _describe_standby(
 ) -> Finding:
     if expired := next((p for p in parts if p.code == Code.MEMBER_EXPIRED), None):
         return _absorb(health, expired, [p for p in parts if p is not expired])
-    absence, hint = _describe_absence(health, host), hosts.format_offline_hint(host)
+    absence = _describe_absence(health, host)
+    hint = hosts.format_offline_hint(host)
     return Finding(
         Code.STANDBY_NOT_READY,
         f"standby {absence}; {hint}",

@@ -49,7 +49,8 @@ _OF_RENEWALS = frozenset(
 
 def iter_suspects(health: HealthState, now: UnixSeconds) -> Iterator[MemberListEntry]:
     """Yield, once each, the hosts whose certificate or CRL may need attention, worst first."""
-    builder, seen = MemberSummaryBuilder(health.roster, now), set[str]()
+    builder = MemberSummaryBuilder(health.roster, now)
+    seen = set[str]()
     for row, certificate in _iter_suspect_rows(health, now):
         if row.member_id not in seen:
             seen.add(row.member_id)
@@ -132,9 +133,11 @@ def _delay_alerts(health: HealthState, finding: Finding) -> Finding:
 
 
 def _describe_expired(health: HealthState, member: MemberListEntry, now: UnixSeconds) -> Finding:
-    host, mesh = member.host, health.node.get_mesh_row()
+    host = member.host
+    mesh = health.node.get_mesh_row()
     entry = deployments.describe_host(member, now)
-    action, overdue_s = Action(f"certmesh host show {host}"), now - (member.serving_until or now)
+    action = Action(f"certmesh host show {host}")
+    overdue_s = now - (member.serving_until or now)
     rejoin = f"certmesh invite create {host} --rejoin"
     if mesh is not None and host != health.node.host:
         if not _has_trusted_key(health, member.member_id):
@@ -173,7 +176,8 @@ def _describe_refusal(member: MemberListEntry, reason: str, action: Action) -> F
 def _iter_reported(
     health: HealthState, member: MemberListEntry, now: UnixSeconds
 ) -> Iterator[Finding]:
-    host, entry = member.host, deployments.describe_host(member, now)
+    host = member.host
+    entry = deployments.describe_host(member, now)
     failed = _alert_failure(health, member, member.last_error)
     expiry = _alert_expiry(member, now)
     if refusal := _find_refusal(health, member.member_id, now):
@@ -205,7 +209,8 @@ def _iter_reported(
 
 def _describe_overdue(member: MemberListEntry, notices: tuple[Notice, ...]) -> Finding:
     host = member.host
-    summary, action = f"{host} is overdue for renewal", None
+    summary = f"{host} is overdue for renewal"
+    action = None
     if member.offline:
         summary += " and offline"
         action = Action(f"certmesh host revoke {host}", advice="start it, or if it is gone")
@@ -220,10 +225,12 @@ def _describe_crl(health: HealthState, member: MemberListEntry, now: UnixSeconds
 
 def iter_own(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     """Yield the problems of this node. The primary alerts about its own as about any host's."""
-    own, failure = build_local_node_summary(health.roster, now), health.renewal.own_failure
+    own = build_local_node_summary(health.roster, now)
+    failure = health.renewal.own_failure
     if own is None:
         return
-    expiry, failed = _alert_expiry(own, now), _alert_failure(health, own, failure)
+    expiry = _alert_expiry(own, now)
+    failed = _alert_failure(health, own, failure)
     # After a suspend, or in a timer member's run, the first attempt to renew is still to come.
     delay_ms = 0 if failure else health.settings.health.grace.ms
     awaited = tuple(notice._replace(delay_ms=delay_ms) for notice in expiry)
@@ -268,10 +275,8 @@ def iter_own_files(health: HealthState, now: UnixSeconds) -> Iterator[Problem]:
     """Yield what is wrong with this node's certificate files. This needs no ledger."""
     if health.node.membership is None or not health.node.own_certificate.known:
         return
-    own, recovery_hint = (
-        health.node.own_certificate,
-        local_retry.describe_certificate_recovery(health.renewal, now),
-    )
+    own = health.node.own_certificate
+    recovery_hint = local_retry.describe_certificate_recovery(health.renewal, now)
     if own.damage and not own.present:
         yield build_problem(
             Code.CERTIFICATE_UNUSABLE,
@@ -318,10 +323,8 @@ def iter_grace_advice(health: HealthState, now: UnixSeconds) -> Iterator[Problem
 
     The grace period applies retroactively.
     """
-    mesh, expired = (
-        health.node.get_mesh_row(),
-        health.ledger.list_members_expiring_before(now, HOSTS_MAX),
-    )
+    mesh = health.node.get_mesh_row()
+    expired = health.ledger.list_members_expiring_before(now, HOSTS_MAX)
     others = (row for row, _ in expired if row.host != health.node.host)
     expiry_times = [row.serving_until for row in others if row.serving_until is not None]
     if mesh is None or len(expiry_times) < GRACE_HINT_THRESHOLD:

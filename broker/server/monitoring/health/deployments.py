@@ -77,7 +77,8 @@ def list_deployments(
 def _list_members(
     roster: RosterState, request: deployments.ListDeployments, limit: int, now: UnixSeconds
 ) -> list[MemberListEntry]:
-    node, ledger = roster.node, roster.ledger
+    node = roster.node
+    ledger = roster.ledger
     if node.role not in {"primary", "standby"}:
         own = build_local_node_summary(roster, now)
         return [own] if own and request.host in {"", own.host} and own.host > request.after else []
@@ -244,7 +245,9 @@ def _apply_objections(
     node: NodeState, member_id: str, entry: deployments.Deployment, now: UnixSeconds
 ) -> deployments.Deployment:
     """Correct a service's entry if its certificate was revoked or cannot be renewed."""
-    objections, host, label = find_objections(node, now), entry.host, shlex.quote(entry.name)
+    objections = find_objections(node, now)
+    host = entry.host
+    label = shlex.quote(entry.name)
     is_granted = (member_id, entry.name) not in objections.ungranted
     subject = f"service {entry.name} on {host}"
     if entry.state == "expired":
@@ -333,7 +336,9 @@ def _iter_judged_members(node: NodeState, member_ids: Iterable[str]) -> Iterator
 
 def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Deployment:
     """Describe the deployment of a member's own certificate."""
-    host, problem, hint = member.host, "", f"certmesh host show {member.host}"
+    host = member.host
+    problem = ""
+    hint = f"certmesh host show {member.host}"
     state: deployments.DeploymentState = (
         member.served if member.delivery == "away" else member.delivery
     )
@@ -341,7 +346,8 @@ def describe_host(member: MemberListEntry, now: UnixSeconds) -> deployments.Depl
     if state == "expired":
         problem = f"{host}'s certificate has expired"
     elif member.served in {"stale", "failed"}:
-        summary, command = _summarize_host_failure(member), "certmesh hook log"
+        summary = _summarize_host_failure(member)
+        command = "certmesh hook log"
         problem = f"{summary} ({_describe_host_failure(member, now)})"
         hint = Action(command, host).text
     elif state == "stale":
@@ -543,7 +549,8 @@ def _describe_ssh(
         state = "expired"
     elif report.serial in revoked:
         state = "revoked"
-    fault, action = report.fault or detail, _suggest_ssh_remedy(host, report, revoked)
+    fault = report.fault or detail
+    action = _suggest_ssh_remedy(host, report, revoked)
     return deployments.Deployment(
         host=host,
         kind="ssh",

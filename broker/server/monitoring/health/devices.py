@@ -49,7 +49,8 @@ def alert_mismatch(health: HealthState, guest_id: str, label: str) -> tuple[Noti
 
 
 def judge_recovery(health: HealthState, about: str, now: UnixSeconds) -> Outcome:
-    ledger, guest_id = health.ledger, about.removeprefix(DEVICE_PREFIX)
+    ledger = health.ledger
+    guest_id = about.removeprefix(DEVICE_PREFIX)
     guest = ledger.get_guest(guest_id)
     rows = ledger.list_probes_of_guest(guest_id) if guest is not None and guest.is_active else []
     states = {

@@ -14,12 +14,14 @@ from broker.server.monitoring.health.state import HealthState
 from broker.wire.problems import Action, HealthProblem, build_problem
 from broker.wire.problems import ProblemCode as Code
 
-CA_SUBJECT, EXTERNAL_ROOT_SUBJECT = "ca", "root from outside"
+CA_SUBJECT = "ca"
+EXTERNAL_ROOT_SUBJECT = "root from outside"
 
 
 def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[HealthProblem]:
     """Warn if the CA expires, or if its cross-signature expires or is pending."""
-    host, mesh = health.node.host, health.node.get_mesh_row()
+    host = health.node.host
+    mesh = health.node.get_mesh_row()
     if ca := ca_expiry.build_issuing_ca_warning(health.authority, now):
         effect = "" if ca.not_after > now else ", so nothing can be issued"
         summary = f"the CA certificate {_format(ca.not_after, now)}{effect}"
@@ -42,7 +44,8 @@ def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[HealthProblem]
             Action("certmesh ca install FILE"),
         )
     elif cross := ca_expiry.build_cross_signature_warning(health.authority, now):
-        end, command = cross.not_after, cross.command
+        end = cross.not_after
+        command = cross.command
         summary = f'the cross-signature by "{name}" {_format(end, now)}'
         yield Finding(
             Code.CROSS_SIGNATURE_EXPIRING if end > now else Code.CROSS_SIGNATURE_EXPIRED,
@@ -58,7 +61,9 @@ def iter_of_ca(health: HealthState, now: UnixSeconds) -> Iterator[HealthProblem]
 def iter_of_holders(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
     """On the primary, warn about guests and SSH users."""
     for guest in find_overdue_guests(health.node, now):
-        end, label, command = guest.not_after, guest.label, guest.command
+        end = guest.not_after
+        label = guest.label
+        command = guest.command
         holder = health.ledger.get_guest(guest.guest_id)
         service_host = health.ledger.member(holder.host_id) if holder else None
         if holder and get_served_state(health.node, holder, now) == "expired":

@@ -8,7 +8,8 @@ from msgspec.structs import asdict, replace
 from broker.wire.notifications import NoticeEvent
 from broker.wire.problems import HealthProblem, Problem
 
-DEVICE_PREFIX, SERVICE_PREFIX = "guest:", "service:"
+DEVICE_PREFIX = "guest:"
+SERVICE_PREFIX = "service:"
 """Devices and services use the events of hosts, and differ from them by the alert's subject."""
 SOURCE_STEP = 1
 """Marks a service's alert whose cause is in the files that another program renews."""

@@ -151,7 +151,8 @@ def collect_next_page(health: HealthState, now: UnixSeconds) -> list[Problem]:
     """Judge the next hosts in turn, so that one beyond the limits of `collect` still alerts."""
     rows = health.ledger.list_members_page(health.page_after, certificates.HOSTS_MAX)
     health.page_after = rows[-1][0].host if len(rows) == certificates.HOSTS_MAX else ""
-    builder, found = MemberSummaryBuilder(health.roster, now), list[Problem]()
+    builder = MemberSummaryBuilder(health.roster, now)
+    found = list[Problem]()
     for row, certificate in rows:
         if row.state == "active":
             member = builder.build_member_list_entry(row, certificate)
@@ -315,7 +316,8 @@ def _collect_failover_warnings(health: HealthState, at: Moment) -> Iterable[Prob
 
 def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
     """Say why this standby has not taken over, and name the command if one would make it."""
-    node, election = health.node, health.node.election
+    node = health.node
+    election = health.node.election
     assert election is not None
     leader = election.leader.host if election.leader else "the primary"
     text = f"{leader} has been offline for {election.silent_ms(at.now_ms) // 1000} s"
@@ -323,7 +325,8 @@ def _describe_silent_primary(health: HealthState, at: Moment) -> Problem:
         text += f"; failover is blocked: {election.withheld}"
     unready = election.explain_unready_standby(node.get_election_inputs())
     needs_lease = health.ledger.is_shared and health.settings.failover.mode != "manual"
-    action, remedy = unreachable_primary.advise_new_address(health), ""
+    action = unreachable_primary.advise_new_address(health)
+    remedy = ""
     if get_state_code(unready) == "lagging":
         remedy = f"{causes.PROMOTE} --force"
         choice = recovery_reviews.describe_forced_takeover(node)
@@ -401,7 +404,8 @@ def _iter_process_warnings(health: HealthState, at: Moment) -> Iterable[Problem]
                 detail=worker.beat.last_error,
             )
     for process in down.values():
-        name, detail = process.program, _describe_process_exit(process)
+        name = process.program
+        detail = _describe_process_exit(process)
         summary = f"process {name} is {process.state}"
         yield HealthProblem(
             ProblemCode.PROCESS_DOWN,
@@ -438,7 +442,9 @@ def _collect_outage_tolerance(
 
     Advice that an `existing` warning already covers is omitted.
     """
-    advice, host, budget = outage.advice, outage.weakest, format_duration_floor(outage.budget_s)
+    advice = outage.advice
+    host = outage.weakest
+    budget = format_duration_floor(outage.budget_s)
     if outage.met or not host:
         if advice:
             yield Problem(ProblemCode.OUTAGE_AT_RISK, advice)

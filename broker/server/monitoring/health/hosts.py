@@ -47,7 +47,8 @@ _UNSEEN = {
 
 def build_report(health: HealthState, at: Moment) -> HostReport:
     """Describe this host from its latest findings, without those that a restart causes."""
-    settings, saved = health.settings, _read_settings(health, at)
+    settings = health.settings
+    saved = _read_settings(health, at)
     lasting = [
         _shorten(problem)
         for problem in health.found
@@ -108,7 +109,8 @@ def iter_check_faults(health: HealthState, at: Moment) -> Iterator[Problem]:
         elif site in health.roster.publishing.sites.failing:
             text = f"{name} does not answer, or refuses without the revocation check's verdict"
             yield build_problem(Code.CHECK_UNVERIFIED, text, Action("certmesh doctor"), name)
-    report, address = health.roster.publishing.check_report, saved.listen.check
+    report = health.roster.publishing.check_report
+    address = saved.listen.check
     silent_ms = at.now_ms - max(report[1] if report else 0, health.saved_ms)
     if address and health.processes.programs and silent_ms > CHECK_SILENCE_MS:
         text = f"the revocation check does not run at {address}, so its sites refuse all clients"
@@ -126,7 +128,9 @@ def _read_settings(health: HealthState, at: Moment) -> Settings:
     """Return the saved settings. The broker is not restarted when those of a worker change."""
     with suppress(OSError, MeshError):
         if (stamp := health.paths.settings.stat().st_ctime_ns) != health.saved_stamp:
-            health.saved_stamp, health.saved_ms, health.is_saved_valid = stamp, at.now_ms, False
+            health.saved_stamp = stamp
+            health.saved_ms = at.now_ms
+            health.is_saved_valid = False
         if not health.is_saved_valid:
             health.saved_settings = load_settings(health.paths.settings)
             health.is_saved_valid = True
@@ -144,7 +148,8 @@ def iter_problems(health: HealthState, now: UnixSeconds) -> Iterator[Finding]:
         )
     faulty = (key for key, row in node.deployments.items() if row.host and row.host.problems)
     for member_id in islice(faulty, HOSTS_MAX):
-        member, report = node.ledger.member(member_id), node.deployments.get_host(member_id)
+        member = node.ledger.member(member_id)
+        report = node.deployments.get_host(member_id)
         if member is None or member.state != "active" or presence.is_offline(node, member, now):
             continue
         has_alerted = report.audience == health.settings.notify.recipients_checksum != ""
@@ -170,7 +175,8 @@ def _describe_unhealthy(host: str, problems: Sequence[HealthProblem]) -> HealthP
 
 def iter_missed(node: NodeState, now: UnixSeconds) -> Iterator[MemberRow]:
     """Yield each offline host that clients rely on."""
-    timeout_s, count = presence.compute_possibly_online_timeout_s(node), 0
+    timeout_s = presence.compute_possibly_online_timeout_s(node)
+    count = 0
     beatless = (
         node.deployments.ids() | host_services.read_journal(node).keys()
     ) - node.presence.ids()

@@ -92,10 +92,12 @@ def _include_deployments(
     health: HealthState, policy: Policy, view: OutageToleranceView, now: UnixSeconds
 ) -> OutageToleranceView:
     """Shorten the tolerance if a service or SSH certificate expires before any member does."""
-    node, ledger = health.node, health.ledger
+    node = health.node
+    ledger = health.ledger
     if view.survives_until is None or node.membership is None:
         return view
-    serials, own = node.presence.get_ssh_serials(), node.own_certificate.ssh
+    serials = node.presence.get_ssh_serials()
+    own = node.own_certificate.ssh
     serials[node.membership.member_id] = own.serial if own else ""
     earlier = health.expiries.list_before(view.survives_until, ledger, node.deployments, serials)
     earlier = [one for one in earlier if not absence.can_renew_later(node, one.member_id, now)]
@@ -144,7 +146,8 @@ def _iter_members_with_expiring_crl(
     health: HealthState, now: UnixSeconds, before: UnixSeconds
 ) -> Iterator[MemberListEntry]:
     """Yield the active members whose CRL expires before `before`, earliest first."""
-    formatter, ledger = MemberSummaryBuilder(health.roster, now), health.ledger
+    formatter = MemberSummaryBuilder(health.roster, now)
+    ledger = health.ledger
     for member_id in islice(
         health.node.presence.iter_members_with_expiring_crl(before), CRL_CANDIDATES_MAX
     ):

@@ -33,7 +33,8 @@ _REQUESTS = {ACME_METHOD: "ACME client registration", SERVICE_METHOD: "service c
 
 def iter_problems(health: HealthState, at: Moment) -> Iterator[Finding]:
     """On a key holder, yield the problems of the primary and the standbys, and open requests."""
-    node, powers = health.node, "full"
+    node = health.node
+    powers = "full"
     if node.role not in {"primary", "standby"} or node.get_mesh_row() is None:
         return
     # A storage failure also restricts the primary, but is reported as such.
@@ -90,7 +91,8 @@ def _alert_redundancy(
     """Alert if no standby is ready for longer than a reboot or a switchover takes."""
     if any(standby.state == "ready" for standby in standbys):
         return
-    wait_ms, is_implied = health.settings.failover.grace.ms, False
+    wait_ms = health.settings.failover.grace.ms
+    is_implied = False
     if "standby.unreachable" in health.settings.notify.on and all(
         standby.state == reachability.UNREACHABLE for standby in standbys
     ):
@@ -143,7 +145,8 @@ def get_takeover_wait_ms(health: HealthState, now_ms: Millis) -> int | None:
 
 
 def describe_storage_failure(health: HealthState, error: StorageFailure | StorageError) -> Finding:
-    host, effect = health.node.host, "this host cannot store updates"
+    host = health.node.host
+    effect = "this host cannot store updates"
     if health.node.role == "primary":
         effect = "nothing can be issued, renewed or revoked"
     notice = Notice("storage.failed", host, host, error.detail, delay_ms=STORAGE_DELAY_MS)

@@ -73,7 +73,8 @@ def _get_due_time_if_renewable(health: HealthState, member_id: str, now: UnixSec
         if own.state in local_retry.UNDEPLOYED_STATES or health.paths.timer.exists():
             return None
         return due_renewals.get_own_planned_time(health.renewal, now)
-    row, mesh = health.ledger.member(member_id), node.get_mesh_row()
+    row = health.ledger.member(member_id)
+    mesh = node.get_mesh_row()
     record = health.ledger.certificate(row.current_serial) if row else None
     if mesh is None or record is None or record[0].served in local_retry.UNDEPLOYED_STATES:
         return None

@@ -140,7 +140,8 @@ def is_removed(node: NodeState, about: str) -> bool:
 
 def judge_recovery(health: HealthState, event: NoticeEvent, about: str, at: Moment) -> Outcome:
     """Decide whether a service is known to work again, or to have been removed."""
-    node, now = health.node, at.now
+    node = health.node
+    now = at.now
     member_id, label = parse_service_subject(about)
     is_current = (
         member_id in node.deployments.ids() and not node.deployments.get_host(member_id).is_stalled

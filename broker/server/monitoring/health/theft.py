@@ -110,7 +110,8 @@ def _is_reported_by_primary(health: HealthState) -> bool:
 
 def _iter_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Action]:
     """Yield what remains to be done. Each step assumes that there was none before it."""
-    ledger, pin = health.ledger, health.node.require_key_holder_role().pin
+    ledger = health.ledger
+    pin = health.node.require_key_holder_role().pin
     if health.node.role != "primary":
         yield Action(
             advice="to see the next step: certmesh status, on the primary; upgrade the "
@@ -174,7 +175,8 @@ def _iter_old_ssh_ca_steps(ledger: Ledger, theft: Theft) -> Iterator[Action]:
 
 def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Iterator[Action]:
     """Yield the steps that lead to a signing CA whose key the thief cannot have."""
-    host, rollover = health.node.host, health.node.rollover()
+    host = health.node.host
+    rollover = health.node.rollover()
     if health.authority.keys.issuer is None:
         yield Action("certmesh ca unlock", host, advice="unlock the CA key")
     try:
@@ -205,7 +207,8 @@ def _iter_rollover_steps(health: HealthState, theft: Theft, at: Moment) -> Itera
 
 
 def _describe_switch(health: HealthState, rollover: RolloverRow, at: Moment) -> Action:
-    authority, node = health.authority, health.node
+    authority = health.authority
+    node = health.node
     readiness = rollover_readiness.compute_rollover_readiness(authority, rollover, at.now)
     if advice := ssh_rollover.format_host_advice(authority, rollover, readiness):
         return Action(advice=advice)
@@ -234,7 +237,8 @@ def _describe_retirement(health: HealthState, rollover: RolloverRow, at: Moment)
 
 def _has_new_totp_key(ledger: Ledger, pin: str) -> bool:
     """A key from before the switch, or from a merge, may be under the stolen wrapping key."""
-    rollover, change = ledger.find_rollover_by_new_root_pin(pin), ledger.find_last_totp_change()
+    rollover = ledger.find_rollover_by_new_root_pin(pin)
+    change = ledger.find_last_totp_change()
     if rollover is None or change is None or change.stamp != change.local_stamp:
         return False
     is_new = isinstance(change.fact, TOTPRotated) and not change.fact.resealed

@@ -150,7 +150,8 @@ def list_shared(health: HealthState) -> tuple[HealthProblem, ...] | None:
 
     A problem of this node is held back for a grace period, because every restart causes some.
     """
-    node, found_at = health.node, health.found_at
+    node = health.node
+    found_at = health.found_at
     fresh_ms = FRESH_INTERVALS * max(1_000, _get_interval_ms(health))
     if (
         found_at is None
@@ -171,7 +172,8 @@ def list_shared(health: HealthState) -> tuple[HealthProblem, ...] | None:
 
 def limit(problems: Sequence[HealthProblem]) -> tuple[HealthProblem, ...]:
     """Cut a list to the length that fits in a message."""
-    shown, omitted = tuple(problems[:PROBLEMS_MAX]), problems[PROBLEMS_MAX:]
+    shown = tuple(problems[:PROBLEMS_MAX])
+    omitted = problems[PROBLEMS_MAX:]
     if not omitted:
         return shown
     code = ProblemCode.STATUS_TRUNCATED
@@ -194,13 +196,16 @@ def _record(health: HealthState, found: Iterable[Problem], at: Moment) -> tuple[
     for problem in found:
         since = min(at.now, started.get((problem.code, problem.subject)) or at.now)
         problems.append(replace(_complete(problem), since=since))
-    health.found, health.found_at, health.found_as = _sort(problems), at, health.node.role
+    health.found = _sort(problems)
+    health.found_at = at
+    health.found_as = health.node.role
     return health.found
 
 
 def _complete(problem: Problem) -> HealthProblem:
     """Fill in what a finding leaves to its rule, and make each field fit in a message."""
-    finding, rule = attach(problem, ()), get_rule(problem.code)
+    finding = attach(problem, ())
+    rule = get_rule(problem.code)
     usual = rule.build_action(finding.subject)
     action = finding.action or Action(advice=finding.remedy)
     if not 0 < len(action.text) <= TEXT_LENGTH_MAX:  # half a command could do something else

@@ -57,10 +57,8 @@ def record_join_alert(
 ) -> bool:
     """Record an alert for a host that joined with a reusable invite; return whether one applies."""
     ledger = notifications.ledger
-    invite, member = (
-        ledger.find_reusable_invite_of_member(fact.member_id),
-        ledger.member(fact.member_id),
-    )
+    invite = ledger.find_reusable_invite_of_member(fact.member_id)
+    member = ledger.member(fact.member_id)
     if invite is None or member is None or not outbox.is_event_enabled(notifications, JOIN_EVENT):
         return False
     if ledger.count_alerts(JOIN_EVENT) < ALERTS_PER_EVENT_MAX:

@@ -43,7 +43,8 @@ def is_sent_by_primary(
     notifications: NotificationState, now_ms: Millis, alert: Notice | AlertRow
 ) -> bool:
     """Return whether the primary sends this member's alert to the same targets."""
-    node, primary = notifications.node, notifications.node.get_remote_primary_endpoint()
+    node = notifications.node
+    primary = notifications.node.get_remote_primary_endpoint()
     if not _is_delegated(notifications, now_ms):
         return False
     if alert.about.startswith(SERVICE_PREFIX):  # an older primary knows nothing of services
@@ -86,7 +87,8 @@ def _is_delegated(notifications: NotificationState, now_ms: Millis) -> bool | No
     Returns None while that is still unknown: this node has just started or resumed, or has only
     just lost contact with the primary.
     """
-    cursor, report = notifications.cursor, notifications.node.mesh_view.notify_delegation
+    cursor = notifications.cursor
+    report = notifications.node.mesh_view.notify_delegation
     timeout_ms = 2 * notifications.settings.failover.grace.ms
     if (
         notifications.node.role == "member"

@@ -77,7 +77,8 @@ def _list_due(
         for key, since_ms in cursor.notice_seen_ms.items()
         if key not in listed and recovery.may_persist(notifications.health, key[0], at)
     }
-    cursor.notice_seen_ms, due = seen_ms, []
+    cursor.notice_seen_ms = seen_ms
+    due = []
     # After a suspend, the other nodes have yet to report.
     is_waking = at.now_ms - cursor.awake_ms < notifications.settings.failover.grace.ms
     for (event, about), notice in listed.items():
@@ -129,12 +130,14 @@ def _resolve_absent(
     at: Moment,
 ) -> None:
     """Clear the alerts that are over, and announce each subject's recovery once."""
-    cursor, rows = notifications.cursor, list(stored)
+    cursor = notifications.cursor
+    rows = list(stored)
     absent = [row for row in rows if (row.event, row.about) not in current]
     subjects = sorted({row.about for row in absent})
     start = cursor.recheck_offset if cursor.recheck_offset < len(subjects) else 0
     cursor.recheck_offset = start + RECHECKS_MAX
-    page, fixed = set(subjects[start : cursor.recheck_offset]), dict[str, list[AlertRow]]()
+    page = set(subjects[start : cursor.recheck_offset])
+    fixed = dict[str, list[AlertRow]]()
     for row in (row for row in absent if row.about in page):
         outcome = recovery.judge(notifications.health, row.event, row.about, at)
         if outcome == "fixed":
@@ -155,7 +158,9 @@ def _recover(
 ) -> None:
     for row in rows:
         _write(batch, Ledger.delete_alert, row)
-    about, host, event = rows[0].about, rows[0].host, _get_recovery_event(rows[0].event)
+    about = rows[0].about
+    host = rows[0].host
+    event = _get_recovery_event(rows[0].event)
     was_sent = any(
         row.told and not deduplication.is_sent_by_primary(notifications, at.now_ms, row)
         for row in rows
@@ -167,7 +172,8 @@ def _recover(
     detail = f"{RESOLVED} {', '.join(row.event for row in rows)}"
     step = SSH_RECOVERY_STEP if {row.event for row in rows} == {"ssh.failing"} else 0
     if event == "redundancy.restored":
-        host, detail = roles.find_ready_standby(notifications.health, at), ""
+        host = roles.find_ready_standby(notifications.health, at)
+        detail = ""
     elif about.startswith(DEVICE_PREFIX):
         detail = "it serves its current certificate"
     elif services.is_removed(notifications.node, about):

@@ -71,10 +71,12 @@ def _drop_unsent_alerts_of_other_members(batch: Batch, ledger: Ledger, own_membe
 def _scan_new_journal_rows_for_alerts(
     notifications: NotificationState, batch: Batch, now: UnixSeconds
 ) -> None:
-    cursor, ledger = notifications.cursor, notifications.ledger
+    cursor = notifications.cursor
+    ledger = notifications.ledger
     start = cursor.read_to if cursor.read_to is not None else _get_alert_scan_start_sequence(ledger)
     rows = ledger.list_journal_rows_for_alert_scan(start, SCAN_ROWS_MAX)
-    reached, recorded = start, False
+    reached = start
+    recorded = False
     for sequence, term, payload in rows:
         reached = sequence
         row = decode_journal_record(payload) if payload is not None else None

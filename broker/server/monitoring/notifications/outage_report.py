@@ -87,7 +87,9 @@ def record_answer(
 
 def update(notifications: NotificationState, batch: Batch, at: Moment) -> None:
     """Follow the primary's last offer, and queue the alert or its recovery if one is due."""
-    node, watch, sharing = notifications.node, notifications.watch, notifications.health.sharing
+    node = notifications.node
+    watch = notifications.watch
+    sharing = notifications.health.sharing
     is_rejected = bool(node.get_membership_rejection_reason())
     if watch.offer is not None and watch.offer.targets is not None and not is_rejected:
         _store(notifications, watch.offer, at)
@@ -143,7 +145,8 @@ def _delete_if_withdrawn(
 def _report_if_due(
     notifications: NotificationState, batch: Batch, memory: SavedOutage, at: Moment
 ) -> SavedOutage:
-    node, watch = notifications.node, notifications.watch
+    node = notifications.node
+    watch = notifications.watch
     primary = node.get_remote_primary_endpoint()
     if watch.silent_since_ms is None or primary is None or not node.mesh_view.is_lost(primary.host):
         return memory
@@ -167,7 +170,8 @@ def _report_if_due(
 
 
 def _can_judge(notifications: NotificationState, memory: SavedOutage, at: Moment) -> bool:
-    node, own = notifications.node, notifications.node.own_certificate
+    node = notifications.node
+    own = notifications.node.own_certificate
     if notifications.settings.health.often_off or at.now >= (own.not_after or 0):
         return False
     return any(link.is_connected(address) for address in memory.home if address in node.addresses)
@@ -175,7 +179,8 @@ def _can_judge(notifications: NotificationState, memory: SavedOutage, at: Moment
 
 def _get_delay_ms(notifications: NotificationState) -> int:
     """Return the primary's `health.grace`, unless this host has changed its own."""
-    settings, lent = notifications.settings, lent_targets.get(notifications.health.sharing)
+    settings = notifications.settings
+    lent = lent_targets.get(notifications.health.sharing)
     grace_ms = settings.health.grace.ms
     if lent is not None and grace_ms == HealthSettings().grace.ms:
         grace_ms = lent.grace_ms

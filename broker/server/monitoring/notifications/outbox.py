@@ -118,7 +118,8 @@ def _queue_alerts_of_event_type(
     builder: delivery.NotificationBuilder,
     now_ms: Millis,
 ) -> None:
-    cursor, ledger = notifications.cursor, notifications.ledger
+    cursor = notifications.cursor
+    ledger = notifications.ledger
     waiting = ledger.count_unsent_alerts(event)
     if not waiting:
         return

@@ -35,7 +35,8 @@ def update(
     notifications: NotificationState, batch: Batch, verdict: HealthVerdict, at: Moment
 ) -> None:
     """Make the stored alerts match the verdict. A problem must also stay away for a while."""
-    node, cursor = notifications.node, notifications.cursor
+    node = notifications.node
+    cursor = notifications.cursor
     problems = (*verdict.problems, *verdict.effects)
     grace_ms = notifications.settings.health.grace.ms
     if not outbox.is_event_enabled(notifications, RAISED):

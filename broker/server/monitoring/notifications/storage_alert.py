@@ -30,7 +30,8 @@ from broker.wire.notifications import Notification
 
 def update_storage_alert(notifications: NotificationState, batch: Batch, now_ms: Millis) -> None:
     """Notify once when the ledger becomes unwritable, and again when it recovers."""
-    failure, cursor = notifications.core.storage, notifications.cursor
+    failure = notifications.core.storage
+    cursor = notifications.cursor
     if failure is None:
         if cursor.unwritten:
             _flush_after_recovery(notifications, batch)
@@ -63,8 +64,10 @@ def _build_storage_failure_notice(
 
 def _flush_after_recovery(notifications: NotificationState, batch: Batch) -> None:
     """Move in-memory notifications to the outbox, and report that storage works again."""
-    cursor, host = notifications.cursor, notifications.node.host
-    entries, cursor.unwritten = cursor.unwritten, ()
+    cursor = notifications.cursor
+    host = notifications.node.host
+    entries = cursor.unwritten
+    cursor.unwritten = ()
     # A delivery result later in this batch will find the entries in the outbox.
     batch.on_rollback.append(lambda: setattr(cursor, "unwritten", entries))
     for entry in entries:

@@ -48,7 +48,8 @@ def sync_if_due(sharing: SharingState, batch: Batch, now_ms: Millis) -> None:
     except MeshError as error:
         if error.detail != sharing.error:
             log(EventName.CONFIG_REJECTED, detail=error.detail, hint=error.hint)
-        sharing.error, sharing.retry_at_ms = error.detail, now_ms + RETRY_DELAY_MS
+        sharing.error = error.detail
+        sharing.retry_at_ms = now_ms + RETRY_DELAY_MS
     else:
         restart_outdated_workers(sharing, batch, now_ms)
 
@@ -61,7 +62,8 @@ def sync(sharing: SharingState, batch: Batch, now_ms: Millis, *, reread: bool = 
     Raises:
         MeshError: A file cannot be written, or certmesh.toml is invalid.
     """
-    inputs, before = _get_inputs(sharing), get_local_copy(sharing)
+    inputs = _get_inputs(sharing)
+    before = get_local_copy(sharing)
     copy, sharing.sealed = _derive_local_copy(sharing, before)
     if copy != before:
         store.save(sharing.paths, copy)
@@ -74,7 +76,8 @@ def sync(sharing: SharingState, batch: Batch, now_ms: Millis, *, reread: bool = 
         _load_settings(sharing, batch, now_ms, adopt=is_due)
     if is_first:  # the previous broker may have stopped before it had restarted the workers
         sharing.changed |= copy.features.keys() & shared.FEATURES.keys()
-    sharing.synced_inputs, sharing.error = inputs, ""
+    sharing.synced_inputs = inputs
+    sharing.error = ""
 
 
 def get_local_copy(sharing: SharingState) -> store.LocalCopy:
@@ -85,8 +88,10 @@ def get_local_copy(sharing: SharingState) -> store.LocalCopy:
 
 def list_keys(sharing: SharingState) -> tuple[bytes, ...]:
     """Return the keys for secret settings. The first one encrypts; all of them decrypt."""
-    authority, known = sharing.authority, get_local_copy(sharing).keys
-    membership, opened = sharing.node.membership, authority.keys.opened
+    authority = sharing.authority
+    known = get_local_copy(sharing).keys
+    membership = sharing.node.membership
+    opened = authority.keys.opened
     if membership is None or opened is None:
         return known
     rollover = sharing.node.rollover()
@@ -105,7 +110,8 @@ def is_key_holder(sharing: SharingState) -> bool:
 
 
 def _get_inputs(sharing: SharingState) -> tuple[object, ...]:
-    node, keys = sharing.node, sharing.authority.keys
+    node = sharing.node
+    keys = sharing.authority.keys
     role = (is_key_holder(sharing), node.is_active_primary)
     return (sharing.ledger.mesh_state_cache_key, role, id(keys.vault), id(keys.opened))
 
@@ -116,10 +122,12 @@ def _derive_local_copy(
     """Return the local copy as it should be, and the features that cannot be decrypted."""
     if not is_key_holder(sharing):
         return store.LocalCopy(lent=before.lent), frozenset()
-    mesh, keys = sharing.node.get_mesh_row(), list_keys(sharing)
+    mesh = sharing.node.get_mesh_row()
+    keys = list_keys(sharing)
     if mesh is None:
         return replace(before, keys=keys, lent=None), frozenset()
-    features, sealed = {}, set()
+    features = {}
+    sealed = set()
     for record in sharing.ledger.list_shared_settings():
         content = store.read_record(record, keys, mesh.mesh_id)
         if content is None:  # alerts to the previous target are better than none
@@ -149,8 +157,10 @@ def _reencrypt(sharing: SharingState, batch: Batch) -> None:
 def _load_settings(sharing: SharingState, batch: Batch, now_ms: Millis, *, adopt: bool) -> None:
     """Read the node's settings. With `adopt`, use their values for the keys that can be shared."""
     layers = loading.load_layers(sharing.paths.settings)
-    sharing.own_keys, sharing.rejected = frozenset(layers.own), layers.rejected
-    old, new = sharing.settings, shared.copy_values(layers.settings, sharing.settings)
+    sharing.own_keys = frozenset(layers.own)
+    sharing.rejected = layers.rejected
+    old = sharing.settings
+    new = shared.copy_values(layers.settings, sharing.settings)
     if not adopt or new == old:
         return
     changed = [
@@ -160,8 +170,11 @@ def _load_settings(sharing: SharingState, batch: Batch, now_ms: Millis, *, adopt
     ]
     sharing.use_settings(new)
     restart_backoff.record_loaded_settings_checksums(sharing.paths.home, new)
-    sharing.changed, sharing.changed_ms = sharing.changed.union(changed), now_ms
-    sharing.outdated, sharing.restarted, sharing.resolve_at_ms = {}, set(), 0
+    sharing.changed = sharing.changed.union(changed)
+    sharing.changed_ms = now_ms
+    sharing.outdated = {}
+    sharing.restarted = set()
+    sharing.resolve_at_ms = 0
     log(EventName.CONFIG_APPLIED, features=", ".join(changed))
     batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)
 

@@ -50,7 +50,8 @@ def report_features(sharing: SharingState, now_ms: Millis) -> tuple[FeatureRepor
     for feature in shared.FEATURES.values():
         is_on = feature.is_on(sharing.settings)
         own = tuple(key for key in feature.keys if key in sharing.own_keys)
-        finding, is_starting = _check_settings(sharing, feature), False
+        finding = _check_settings(sharing, feature)
+        is_starting = False
         if is_on and finding is None:
             finding = _check_errors(sharing, feature)
         if is_on and finding is None and (missing := _check_started(sharing, feature)):
@@ -247,7 +248,8 @@ def _iter_names(sharing: SharingState) -> Iterator[str]:
 def resolve_names_if_due(sharing: SharingState, now_ms: Millis) -> None:
     """On a standby, look up the names in the CA's URLs in the background."""
     if sharing.node.role != "standby" or not sharing.processes.programs:
-        sharing.addresses, sharing.resolve_at_ms = {}, 0
+        sharing.addresses = {}
+        sharing.resolve_at_ms = 0
         return
     if now_ms < sharing.resolve_at_ms:
         return

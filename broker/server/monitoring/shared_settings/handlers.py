@@ -35,7 +35,8 @@ def share_settings(
         StandbyTooOldError: A standby could not replicate them.
         CALockedError: They are secret, and the CA has never been unlocked by this release.
     """
-    mesh, keys = sharing.node.require_active_primary_role(), apply.list_keys(sharing)
+    mesh = sharing.node.require_active_primary_role()
+    keys = apply.list_keys(sharing)
     before = {
         record.feature: store.read_record(record, keys, mesh.mesh_id)
         for record in sharing.ledger.list_shared_settings()

@@ -26,7 +26,8 @@ def get(sharing: SharingState) -> LentTargets | None:
 
 def get_settings(sharing: SharingState) -> NotifySettings:
     """Return the lent settings. They have no target if this release cannot read them."""
-    digest, targets = get_digest(sharing), get(sharing)
+    digest = get_digest(sharing)
+    targets = get(sharing)
     if digest != sharing.lent_settings[0]:
         try:
             settings = loading.parse_lent_targets(targets.values) if targets else NotifySettings()

@@ -50,7 +50,8 @@ def answer_heartbeat(
     sharing: SharingState, batch: Batch, member: MemberRow, beat: RecordHeartbeat, now: UnixSeconds
 ) -> wire.TargetOffer | None:
     """On the active primary, return the targets that a member should hold, or None for none."""
-    status, before = beat.reporter, sharing.candidates.get(member.member_id)
+    status = beat.reporter
+    before = sharing.candidates.get(member.member_id)
     is_able = status is not None and not status.often_off and not beat.timer_s
     sharing.candidates[member.member_id] = ReporterCandidate(
         before.since if before else now, now, is_able, status.digest if status else ""
@@ -95,7 +96,8 @@ def run_periodic_tasks(
         return
     sharing.next_choice_ms = now_ms + CHECK_INTERVAL_MS
     timeout_s = presence.compute_heartbeat_timeout_s(sharing.node)
-    before, after = sharing.ledger.list_reporters(), _choose(sharing, now)
+    before = sharing.ledger.list_reporters()
+    after = _choose(sharing, now)
     sharing.candidates = {k: c for k, c in sharing.candidates.items() if now - c.until <= timeout_s}
     if after == before or not _can_journal(sharing):
         return
@@ -227,7 +229,8 @@ def _is_long_absent(sharing: SharingState, member: MemberRow, now: UnixSeconds) 
 
 
 def _has_current_targets(sharing: SharingState, member_id: str) -> bool:
-    member, seen = sharing.ledger.member(member_id), sharing.candidates.get(member_id)
+    member = sharing.ledger.member(member_id)
+    seen = sharing.candidates.get(member_id)
     if member is None or seen is None or not seen.digest:
         return False
     return seen.digest == _build_offer(sharing, _list_usable(sharing, member)).digest
@@ -276,7 +279,8 @@ def _describe(sharing: SharingState, now: UnixSeconds) -> wire.ReportersView:
     lent = _choose(sharing, now) if _can_decide(sharing) else sharing.ledger.list_reporters()
     reporters = []
     for member_id, kinds in lent.items():
-        member, seen = sharing.ledger.member(member_id), sharing.candidates.get(member_id)
+        member = sharing.ledger.member(member_id)
+        seen = sharing.candidates.get(member_id)
         is_ready = seen is not None and seen.digest == _build_offer(sharing, kinds).digest
         if member is not None:
             reporters.append(wire.Reporter(member.host, kinds, is_ready))

@@ -19,7 +19,9 @@ NEW_FOR_S = 30 * DAY_S
 def get_checklist(
     status: StatusState, _batch: Batch, caller: Caller, _request: wire.GetChecklist
 ) -> wire.ChecklistView:
-    node, ledger, settings = status.node, status.ledger, status.settings
+    node = status.node
+    ledger = status.ledger
+    settings = status.settings
     mesh = node.get_mesh_row() if node.is_active_primary else None
     is_new = mesh is not None and caller.now - mesh.created_at < NEW_FOR_S
     if not is_new or ledger.get_local_value(LOCAL_DISMISSED):

@@ -42,7 +42,8 @@ def evaluate_compliance_request(
     """
     core = status.core
     status.node.require_key_holder_role()
-    settings, paths = status.settings, status.paths
+    settings = status.settings
+    paths = status.paths
 
     def reply_after_chain_verification(_batch: Batch, outcome: object) -> None:
         core.resolve_deferred_reply(

@@ -61,13 +61,15 @@ def _count_members(
 ) -> None:
     node = status.node
     own_id = node.membership.member_id if node.membership else ""
-    bundle, silent_s = node.mesh_view.bundle, compute_possibly_online_timeout_s(node)
+    bundle = node.mesh_view.bundle
+    silent_s = compute_possibly_online_timeout_s(node)
     newest = (bundle.head.term, bundle.bundle_sequence) if bundle else (0, 0)
     for row in rows:
         if row.state != "active":
             census.add_member(row.role, row.state, enforces=False)
             continue
-        presence, is_own = node.presence.get(row.member_id), row.member_id == own_id
+        presence = node.presence.get(row.member_id)
+        is_own = row.member_id == own_id
         seen_at = now if is_own else presence.seen_at if presence else None
         expired = row.serving_until is not None and row.serving_until <= now
         timeout_s = node.presence.get_timeout_s(row.member_id, silent_s)
@@ -148,7 +150,8 @@ def collect_node_metrics(status: StatusState, now: UnixSeconds) -> Iterator[Metr
     yield make_metric_sample(Metric.NODE_INFO, 1, node.host, node.role)
     yield make_metric_sample(Metric.TERM, node.term)
     yield make_metric_sample(Metric.IS_PRIMARY, node.is_active_primary)
-    vault, takeover_ms = status.authority.keys.vault, status.failover.takeover_ms
+    vault = status.authority.keys.vault
+    takeover_ms = status.failover.takeover_ms
     if vault is not None:
         yield make_metric_sample(Metric.CA_UNLOCKED, status.authority.keys.state == "unlocked")
         for kind, der in (("root", vault.root), ("issuer", vault.issuing)):
@@ -253,7 +256,8 @@ def collect_mesh_metrics(
     """Yield the mesh-wide metrics, on the primary only."""
     if status.node.role != "primary":
         return
-    ledger, counts = status.ledger, status.member_counter.last
+    ledger = status.ledger
+    counts = status.member_counter.last
     yield make_metric_sample(Metric.APPROVALS_PENDING, ledger.count_pending_approvals())
     yield make_metric_sample(Metric.MEMBERS_OMITTED, max(0, ledger.member_count() - len(hosts)))
     yield from _collect_guest_metrics(status, now)
@@ -278,7 +282,8 @@ def collect_outage_tolerance(
 
 def collect_queue_depth_metrics(status: StatusState, now: UnixSeconds) -> Iterator[MetricSample]:
     """Yield the queue depth of each worker service."""
-    ledger, is_primary = status.ledger, status.node.is_active_primary
+    ledger = status.ledger
+    is_primary = status.node.is_active_primary
     waiting = {
         Service.RENEWAL: len(status.processes.tasks.all())
         + (ledger.count_members_due_for_renewal(now) if is_primary else 0),
@@ -329,7 +334,8 @@ def _collect_metrics_from_ledger(
     if status.node.role == "primary":
         status.member_counter.begin(caller.now_ms)
         count_next_page_of_members(status, caller.now_ms, now)
-    hosts, health = collect_host_metrics(status, now), verdict.assess(status, caller)
+    hosts = collect_host_metrics(status, now)
+    health = verdict.assess(status, caller)
     samples = (
         *collect_journal_and_backup(status, caller),
         *collect_mesh_metrics(status, hosts, caller.now),

@@ -88,7 +88,8 @@ def _get_primary_restriction_level(status: StatusState, now_ms: Millis) -> str:
 
 def _build_node_view(status: StatusState, volatile: VolatileNodeState) -> wire.NodeView:
     node = status.node
-    membership, head = node.membership, status.ledger.head
+    membership = node.membership
+    head = status.ledger.head
     bundle = node.mesh_view.bundle
     return wire.NodeView(
         host=node.host,
@@ -144,7 +145,8 @@ def _build_status_view(
     now = clock.estimate_true_time(status.node, caller)
     own = build_local_node_summary(status.roster, now)
     members: tuple[wire.MemberListEntry, ...] = (own,) if own is not None else ()
-    count, survives_until = len(members), get_own_survival_time(status, own)
+    count = len(members)
+    survives_until = get_own_survival_time(status, own)
     health = verdict.assess(status, caller)
     if health.outage is not None:
         rows = status.ledger.list_members_page("", min(limit, STATUS_MEMBERS_MAX))

@@ -38,17 +38,17 @@ ALERTS_MAX = 10
 def get_service(
     notifications: NotificationState, batch: Batch, caller: Caller, request: wire.GetService
 ) -> wire.ServiceView:
-    node, roster, label = notifications.node, notifications.health.roster, request.label
+    node = notifications.node
+    roster = notifications.health.roster
+    label = request.label
     listed = list_deployments(roster, batch, caller, ListDeployments(request.host)).deployments
     entry = next((e for e in listed if (e.kind, e.name) == ("service", label)), None)
     if entry is None or node.membership is None:
         raise NotFoundError(f"{request.host} reports no service {label}", hint="certmesh status")
     member = roster.ledger.member_by_host(request.host)
     member_id = member.member_id if member else node.membership.member_id
-    report, host = (
-        node.deployments.find_report(member_id, label),
-        node.deployments.get_host(member_id),
-    )
+    report = node.deployments.find_report(member_id, label)
+    host = node.deployments.get_host(member_id)
     obstacle = "only a key holder can ask for that"
     if member is not None:
         obstacle = service_renewals.find_obstacle(node, member, caller.now)

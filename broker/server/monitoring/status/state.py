@@ -31,7 +31,8 @@ class StatusState(HealthState):
 
     def get_cached_node_view(self, volatile: object, build: Callable[[], NodeView]) -> NodeView:
         """Return the cached node view, rebuilding it only if one of its inputs has changed."""
-        node, mesh_view = self.node, self.node.mesh_view
+        node = self.node
+        mesh_view = self.node.mesh_view
         key = (
             self.ledger.head.hash,
             self.authority.keys.state,

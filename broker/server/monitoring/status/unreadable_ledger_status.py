@@ -25,7 +25,8 @@ def build_status_without_ledger(
     status: StatusState, caller: Caller, node: NodeView, failure: StorageError
 ) -> StatusView:
     """Build a status without the ledger. Member expiry dates are from before the failure."""
-    own, cached = build_local_node_summary(status.roster, caller.now), status.outage_cache
+    own = build_local_node_summary(status.roster, caller.now)
+    cached = status.outage_cache
     mesh = status.node.get_mesh_row()
     outage = cached.outage if cached is not None else None
     survives_until = get_own_survival_time(status, own)

@@ -57,7 +57,8 @@ class Attendance:
             self._exclusive_since_ms = now_ms
         if host != self.sole_peer:
             self.sole_peer = ""
-        self._last_host, self._last_contact_ms = host, now_ms
+        self._last_host = host
+        self._last_contact_ms = now_ms
 
     def record_role_report(
         self, claim: KeyHolderRoleReport, own_role: Role, now_ms: Millis

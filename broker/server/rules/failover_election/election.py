@@ -98,12 +98,14 @@ class Election:
         self.attendance = Attendance(config.timing, persisted, now_ms)
         self._rejected_until_ms = now_ms
         self._beat_ages = HeartbeatAgeEstimator(config.timing)
-        self._is_caretaker, self._operator_confirmed = persisted.alone, persisted.vouched
+        self._is_caretaker = persisted.alone
+        self._operator_confirmed = persisted.vouched
         self._contested = persisted.contested
         self.pause_detector = PauseDetector(config.timing, now_ms, restored=persisted.contested)
         self._silence = LastPrimaryContact(now_ms)
         self._leader_seen_ms = self._caught_up_ms = now_ms
-        self._promotion_requested_ms, self._forced = Millis(-config.timing.grace_ms), False
+        self._promotion_requested_ms = Millis(-config.timing.grace_ms)
+        self._forced = False
         was_paused = (
             downtime_ms is None
             or downtime_ms > config.timing.process_pause_threshold_ms
@@ -174,23 +176,24 @@ class Election:
 
         `force` skips the lag and witness checks, but not readiness problems such as a locked key.
         """
-        self._promotion_requested_ms, self._forced = now_ms, force
+        self._promotion_requested_ms = now_ms
+        self._forced = force
 
     def complete_promotion(self, promotion: PromoteEffect, now_ms: Millis) -> PhaseChangedEffect:
         """Start serving in the new term. Call this only after the promotion is durable."""
         assert promotion.term > self.term
         self.term = self.highest_term = promotion.term
         self.leader = Leader(self.host, promotion.term)
-        self._is_caretaker, self._operator_confirmed = (
-            promotion.caretaker,
-            promotion.cause == CAUSE_OPERATOR,
-        )
+        self._is_caretaker = promotion.caretaker
+        self._operator_confirmed = promotion.cause == CAUSE_OPERATOR
         self._contested = False
         if promotion.cause == CAUSE_SILENCE:
             self.attendance.stopped.clear()  # a primary that never resigned resumes when it starts
         self.pause_detector.clear_restored_from_backup_flag()
-        self._silence, self._caught_up_ms = LastPrimaryContact(now_ms), now_ms
-        self._promotion_requested_ms, self.withheld = Millis(-self.config.timing.grace_ms), ""
+        self._silence = LastPrimaryContact(now_ms)
+        self._caught_up_ms = now_ms
+        self._promotion_requested_ms = Millis(-self.config.timing.grace_ms)
+        self.withheld = ""
         cause = (
             TransitionReason.PROMOTED_ALONE if promotion.caretaker else TransitionReason.PROMOTED
         )
@@ -249,7 +252,8 @@ class Election:
 
         All writes are then allowed, even if no other node is reachable.
         """
-        self._is_caretaker, self._operator_confirmed = False, True
+        self._is_caretaker = False
+        self._operator_confirmed = True
         return self._change_phase(TransitionReason.CONFIRMED, detail)
 
     def confirm_isolated_primary(self) -> None:
@@ -377,7 +381,8 @@ class Election:
         leader heartbeats alone. So do replies that carry heartbeats, because an attacker with the
         primary's stolen certificate could replay those indefinitely.
         """
-        claim, leader = observation.claim, self.leader
+        claim = observation.claim
+        leader = self.leader
         if claim is not None:
             return Leader(claim.host, claim.term) if claim.serving else None
         if not observation.is_reply or observation.beats or self.phase not in STANDBY_PHASES:

@@ -92,7 +92,8 @@ class LeasedElection(election.Election):
 
         The remaining time counts from `queried_ms`, when the query was sent.
         """
-        self._lease, self._queried_in_term = lease, max(self.highest_term, lease.term)
+        self._queried_in_term = max(self.highest_term, lease.term)
+        self._lease = lease
         if lease.is_own and lease.term == self.term:
             self._lease_expires_ms = Millis(queried_ms + lease.left_ms)
 

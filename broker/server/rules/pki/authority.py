@@ -101,7 +101,8 @@ def create_authority(
     constraints = build_name_constraints(profile.permitted_names, profile.permitted_networks)
     root_key = ec.generate_private_key(ec.SECP256R1())
     issuing_key = ec.generate_private_key(ec.SECP256R1())
-    root_name, issuing_name = root_subject or _build_ca_subject(profile, "root"), issuing_subject
+    root_name = root_subject or _build_ca_subject(profile, "root")
+    issuing_name = issuing_subject
     issuing_name = issuing_name or _build_ca_subject(profile, "issuing CA")
     root_id = _compute_root_key_identifier(root_key)
     root = _make_ca_certificate_builder(root_key, root_name, serials[0], root_id, ROOT_PATH_LENGTH)

@@ -54,7 +54,8 @@ SIGNATURE_BYTES_MAX = 128
 TRAILER_BYTES_MAX = HEADER_BYTES_MAX + 1024
 CONTEXT = b"certmesh backup 1\x00"
 KEY_LABEL = b"certmesh backup key 1\x00"
-_LAST, _MORE = b"\x01", b"\x00"
+_LAST = b"\x01"
+_MORE = b"\x00"
 
 
 class BackupHeader(Body, frozen=True):
@@ -269,7 +270,8 @@ def verify_header(signed: SignedHeader, pin: str = "") -> BackupHeader:
 
 
 def _parse_and_verify_issuing_certificate(header: BackupHeader) -> x509.Certificate:
-    root, issuing = parse_der_certificate(header.root), parse_der_certificate(header.issuing)
+    root = parse_der_certificate(header.root)
+    issuing = parse_der_certificate(header.issuing)
     check_is_ca(root)
     check_is_ca(issuing)
     check_issued_by(issuing, root)

@@ -27,7 +27,8 @@ Building entries dominates the cost of a CRL, and the next CRL repeats nearly al
 """
 CLOCK_SKEW_S = 300
 """Tolerated clock skew: how far in the future a CRL's thisUpdate may be."""
-_BEGIN, _END = b"-----BEGIN X509 CRL-----", b"-----END X509 CRL-----"
+_BEGIN = b"-----BEGIN X509 CRL-----"
+_END = b"-----END X509 CRL-----"
 
 
 class VerifiedCRL(msgspec.Struct, frozen=True):

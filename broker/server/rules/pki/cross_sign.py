@@ -73,7 +73,8 @@ def cross_sign_root(
     Raises:
         ValueError: The key does not match the old root.
     """
-    subject, issuer = parse_der_certificate(next_root), parse_der_certificate(root)
+    subject = parse_der_certificate(next_root)
+    issuer = parse_der_certificate(root)
     key = load_root_key(issuer, root_key)
     public = subject.public_key()
     assert isinstance(public, ec.EllipticCurvePublicKey), "mesh roots always have EC keys"

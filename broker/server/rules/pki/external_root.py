@@ -267,7 +267,8 @@ def _find_cross_certificate_problems(
         yield "has a different subject key identifier than the CSR"
     if weak_hash := _get_weak_signature_hash_name(cross):
         yield f"is signed with {weak_hash}, which clients reject: use SHA-256"
-    begin, end = cross.not_valid_before_utc, cross.not_valid_after_utc
+    begin = cross.not_valid_before_utc
+    end = cross.not_valid_after_utc
     if not begin <= convert_to_utc_datetime(now) <= end:
         yield f"is valid only from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC"
 
@@ -340,7 +341,8 @@ def _has_rsa_pss_key(cert: x509.Certificate) -> bool:
 
 
 def _require_ca_can_sign_certificates(cert: x509.Certificate) -> None:
-    usage, cause = get_extension(cert, x509.KeyUsage), ""
+    usage = get_extension(cert, x509.KeyUsage)
+    cause = ""
     if not _get_basic_constraints(cert).ca:
         has_extension = get_extension(cert, x509.BasicConstraints) is not None
         cause = "it has CA:FALSE" if has_extension else "it has no basicConstraints extension"
@@ -351,7 +353,8 @@ def _require_ca_can_sign_certificates(cert: x509.Certificate) -> None:
             f"{_format_subject(cert)} is not a CA certificate: {cause}",
             hint="specify the root certificate that your devices trust",
         )
-    key, extended = cert.public_key(), get_extension(cert, x509.ExtendedKeyUsage)
+    key = cert.public_key()
+    extended = get_extension(cert, x509.ExtendedKeyUsage)
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < RSA_BITS_MIN:
         cause = f"has a {key.key_size}-bit RSA key, which clients reject"
     elif _has_rsa_pss_key(cert):
@@ -365,7 +368,8 @@ def _require_ca_can_sign_certificates(cert: x509.Certificate) -> None:
 def require_chain_valid_at(chain: Iterable[bytes], now: int) -> None:
     """Raise `FileRejectedError` if a certificate has expired or is not valid yet."""
     for cert in map(_parse_certificate, chain):
-        begin, end = cert.not_valid_before_utc, cert.not_valid_after_utc
+        begin = cert.not_valid_before_utc
+        end = cert.not_valid_after_utc
         if not begin <= convert_to_utc_datetime(now) <= end:
             raise FileRejectedError(
                 f"{_format_subject(cert)} is valid only from {begin:%Y-%m-%d %H:%M} to "

@@ -193,10 +193,8 @@ def verify_key_material(
 
 def _find_ca_certificate_problems(material: PlaintextCAKeyMaterial, now: int) -> list[str]:
     try:
-        root, issuing = (
-            parse_der_certificate(material.root),
-            parse_der_certificate(material.issuing),
-        )
+        root = parse_der_certificate(material.root)
+        issuing = parse_der_certificate(material.issuing)
     except ValueError as error:
         return [f"one of its certificates is invalid: {error}"]
     checks: tuple[tuple[str, Callable[[], object]], ...] = (

@@ -24,7 +24,8 @@ RSA_BITS_MAX = 16_384
 CURVE_BITS_MIN = 256
 NEW_KEY_HINT = "create a new CSR on the device, or generate the key here: certmesh device make"
 
-_RSA, _RSA_PSS = "1.2.840.113549.1.1.1", "1.2.840.113549.1.1.10"
+_RSA = "1.2.840.113549.1.1.1"
+_RSA_PSS = "1.2.840.113549.1.1.10"
 _NIST = "2.16.840.1.101.3.4"
 _HASHES: dict[str, type[hashes.HashAlgorithm]] = {
     oid: algorithm

@@ -51,7 +51,8 @@ def extend_issuing_certificate_validity(
     Raises:
         ValueError: The key does not match the root.
     """
-    current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
+    current = parse_der_certificate(issuing)
+    issuer = parse_der_certificate(root)
     end = min(convert_to_utc_datetime(not_after), issuer.not_valid_after_utc)
     serial = ca_certificate.make_reissue_serial(
         ca_certificate.get_ca_reissue_number(current), serial
@@ -76,7 +77,8 @@ def reissue_issuing_certificate(
     Raises:
         ValueError: The key does not match the root.
     """
-    current, issuer = parse_der_certificate(issuing), parse_der_certificate(root)
+    current = parse_der_certificate(issuing)
+    issuer = parse_der_certificate(root)
     constraints = build_name_constraints(profile.names, profile.networks)
     extensions = _list_extensions_kept_on_reissue(current)
     extensions.append(x509.Extension(constraints.oid, profile.critical, constraints))
@@ -101,7 +103,8 @@ def is_renewal_of_issuing_certificate(candidate: bytes, current: bytes, root: by
     `current` is already verified.
     """
     try:
-        new, old = parse_der_certificate(candidate), parse_der_certificate(current)
+        new = parse_der_certificate(candidate)
+        old = parse_der_certificate(current)
         check_issued_by(new, parse_der_certificate(root))
     except ValueError:
         return False

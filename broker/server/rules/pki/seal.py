@@ -185,7 +185,8 @@ def encrypt_ca_keys_for_standby_storage(
         credential is not None and len(credential) != CREDENTIAL_BYTES
     ):
         raise ValueError("there is no passphrase slot, or the credential has the wrong length")
-    sealer, wrapping_key = CASecretEncryptor(material.mesh_id, entropy, now), material.wrapping_key
+    sealer = CASecretEncryptor(material.mesh_id, entropy, now)
+    wrapping_key = material.wrapping_key
     if credential is not None:
         slots.append(
             sealer.create_key_slot_for_random_secret("credential", wrapping_key, credential)

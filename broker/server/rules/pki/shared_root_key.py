@@ -49,7 +49,8 @@ def encrypt_with_secret(
 
 def unwrap(copy: bytes, root: bytes, mesh_id: str, wrapping_key: bytes) -> bytes | None:
     """Remove the outer layer, or return None if no key holder of this CA made the copy."""
-    nonce, ciphertext = copy[: seal_format.NONCE_BYTES], copy[seal_format.NONCE_BYTES :]
+    nonce = copy[: seal_format.NONCE_BYTES]
+    ciphertext = copy[seal_format.NONCE_BYTES :]
     if not ciphertext:
         return None
     outer = seal_format.EncryptedBlob(nonce, ciphertext)

@@ -20,7 +20,8 @@ from collections.abc import Iterable
 
 from broker.wire.ssh_trust import SSHSerialRange
 
-_POSITION_BITS, _RANDOM_BITS = 36, 4
+_POSITION_BITS = 36
+_RANDOM_BITS = 4
 _RANDOM_MASK = (1 << _RANDOM_BITS) - 1
 _TIME_MAX = (1 << (_POSITION_BITS - _RANDOM_BITS)) - (1 << 20)
 """Leaves room for later serials, even after a revocation by a clock that is a century ahead."""

@@ -47,7 +47,9 @@ def find_matching_time_step(secret: bytes, code: str, now: int, window: int) -> 
     if len(code) != DIGITS or not (code.isascii() and code.isdigit()):
         return None
     hotp = HOTP(secret, DIGITS, SHA1())  # noqa: S303 (required by authenticator apps)
-    current, offered, matched = now // STEP_S, code.encode("ascii"), None
+    current = now // STEP_S
+    offered = code.encode("ascii")
+    matched = None
     for step in range(max(0, current - window), current + window + 1):
         if constant_time.bytes_eq(hotp.generate(step), offered):
             matched = step

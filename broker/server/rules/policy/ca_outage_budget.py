@@ -47,7 +47,8 @@ def suggest_settings(policy: Policy) -> str:
     Returns "" if that outage budget is already met. Each suggested value is rounded conservatively
     and is sufficient on its own.
     """
-    plan_s, budget_s = compute_survivable_ca_outage_s(policy), policy.outage_budget_s
+    plan_s = compute_survivable_ca_outage_s(policy)
+    budget_s = policy.outage_budget_s
     if plan_s >= budget_s:
         return ""
     first, *others = _suggest_for_budget(policy)
@@ -62,7 +63,8 @@ def suggest_settings(policy: Policy) -> str:
 
 
 def _suggest_for_budget(policy: Policy) -> list[str]:
-    budget_s, suggestions = policy.outage_budget_s, []
+    budget_s = policy.outage_budget_s
+    suggestions = []
     reserve = 1 - policy.renew_at - PULL_DELAY_FRACTION
     if reserve > 0:
         # Add two seconds, because both the quotient and the resulting tolerance are rounded down.
@@ -171,7 +173,8 @@ def _suggest_fix_for_first_expiring_member(
 def _suggest_fix_for_expired_member(
     policy: Policy, member: MemberListEntry, now: UnixSeconds
 ) -> str:
-    host, until = member.host, member.survives_until
+    host = member.host
+    until = member.survives_until
     if until is not None and expired_grace.covers(policy, now - until):
         return f"start the host, which can still renew; or run: certmesh host revoke {host}"
     if until is not None and (command := expired_grace.suggest_command(policy, now - until)):

@@ -141,7 +141,9 @@ def _advise_on_disallowed_sans(
     policy: Policy, domain: str, sans: Sequence[str], remedy: str
 ) -> str:
     """Return how to get valid names that the policy does not allow."""
-    advice, domains, networks = [], [], []
+    advice = []
+    domains = []
+    networks = []
     for san in sans[:NAMES_LISTED_MAX]:
         base = san.removeprefix(WILDCARD_PREFIX)
         if base != san and (not policy.wildcards or base == domain or not _is_dotted_name(base)):
@@ -255,7 +257,8 @@ class IssuerPolicyLimits(msgspec.Struct, frozen=True):
 
 def list_changed_policy_fields(before: Policy, after: Policy) -> tuple[str, ...]:
     """Return the names of the fields that differ, in definition order."""
-    old, new = asdict(before), asdict(after)
+    old = asdict(before)
+    new = asdict(after)
     return tuple(name for name in new if new[name] != old[name])
 
 

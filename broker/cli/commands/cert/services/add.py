@@ -207,7 +207,8 @@ def add(
 
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
     service_names.clear_withdrawn(ctx, service, config.place)
-    previous, leaf = service.read_config(), service.read_leaf()
+    previous = service.read_config()
+    leaf = service.read_leaf()
     service_source.require_same_origin(ctx, config, previous)
     if config.source and previous is None:
         service_source.require_upgraded_key_holders(ctx)

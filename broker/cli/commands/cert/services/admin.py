@@ -185,13 +185,16 @@ def grant(  # noqa: PLR0913 (one parameter per option)
     certs.check_label(label)
     if lifetime and follow_policy:
         raise click.UsageError("give either --lifetime or --follow-policy, not both")
-    api, lifetime_s = ctx.create_api_client(), lifetime.s if lifetime else 0
+    api = ctx.create_api_client()
+    lifetime_s = lifetime.s if lifetime else 0
     request = wire.AuthorizeServiceCertificate(
         label, names, use, host, lifetime_s=lifetime_s, share=share, follow_policy=follow_policy
     )
-    target, before = f"{label}@{host}", None
+    target = f"{label}@{host}"
+    before = None
     if existing := service_grants.find(api, label, host):
-        before, request = api.call(wire.GetGuest(existing.label)), replace(request, names=())
+        before = api.call(wire.GetGuest(existing.label))
+        request = replace(request, names=())
         if (names or removed) and use in {None, existing.use}:  # the CA refuses another use below
             _change_names(ctx, wire.ChangeGuestNames(target, names, removed, share=share))
     elif removed:
@@ -260,7 +263,8 @@ def revoke(
     wait: Duration | None,
 ) -> int:
     """End the grant of `SERVICE@HOST`, and revoke its certificates. The host may be offline."""
-    api, (name, _, host) = ctx.create_api_client(), target.partition("@")
+    api = ctx.create_api_client()
+    (name, _, host) = target.partition("@")
     _check_source(ctx, name, host)
     view = service_grants.call_with_label(api, target, lambda label: api.call(wire.GetGuest(label)))
     subject = f"the service {name} on {host} ({', '.join(view.guest.names)})"

@@ -125,7 +125,8 @@ class ServiceFiles(msgspec.Struct, frozen=True):
         from broker.cli.commands.cert.services import destination  # noqa: PLC0415 (`cert list` is faster without)
         from broker.cli.service import polkit  # noqa: PLC0415
 
-        config, status = self.read_config(), self.read_status()
+        config = self.read_config()
+        status = self.read_status()
         if config and status.is_withdrawn and not _is_empty(config.place):
             keep_files = True  # it never had copies, so these are someone else's
         # A renewal in progress would write a new key after the old one is gone.
@@ -239,7 +240,8 @@ def build_incomplete_error(
     else:
         hint = "this host keeps retrying; check progress with"
     if status is not None and status.hint:
-        detail, hint = detail.removesuffix(f" ({status.hint})"), f"{status.hint}; {hint}"
+        detail = detail.removesuffix(f" ({status.hint})")
+        hint = f"{status.hint}; {hint}"
     return ConflictError(f"{summary}: {detail}", hint=f"{hint}: {ctx.format_command('cert list')}")
 
 
@@ -295,7 +297,8 @@ def _describe_renewal(
     wait: bool,
     dry_run: bool,
 ) -> str:
-    label, source = config.label, config.source
+    label = config.label
+    source = config.source
     if dry_run:
         action = f"look in {source.certificate} to renew" if source else "renew"
         return f"would {action} {label} ({short_serial(before.serial)})"
@@ -395,10 +398,13 @@ def build_rows(ctx: CLIContext, services: ServiceFiles, labels: list[str]) -> li
 
 
 def _build_row(service: ServiceFiles, revoked: dict[str, str]) -> dict[str, Any]:
-    config, leaf, status = service.read_config(), service.read_leaf(), service.read_status()
+    config = service.read_config()
+    leaf = service.read_leaf()
+    status = service.read_status()
     report = status.report
     if status.is_withdrawn:
-        status, report = replace(status, refusal=report.detail), replace(report, detail="")
+        status = replace(status, refusal=report.detail)
+        report = replace(report, detail="")
     if report.serial in revoked:
         report = replace(report, verdict="revoked", detail=revoked[report.serial])
     not_after = report.not_after or (leaf.not_after if leaf else None)
@@ -429,7 +435,8 @@ def list_protected_sites(ctx: CLIContext, service: ServiceFiles) -> list[str]:
     issued = []
     for label in service.list_labels():
         one = msgspec.structs.replace(service, label=label)
-        config, leaf = one.read_config(), one.read_leaf()
+        config = one.read_config()
+        leaf = one.read_leaf()
         if config is not None and leaf is not None:
             issued.append(protected_sites.Service(label, leaf.names, config.probes))
     return protected_sites.list_own(ctx, service.label, issued)

@@ -181,7 +181,8 @@ def list_changes(
     """Return one line for each option whose value differs."""
     if not change.reset_crl_test:  # an omitted requirement persists
         after = replace(after, require_crl_test=after.require_crl_test or before.require_crl_test)
-    old, new = _format_options(before, names_before), _format_options(after, names_after)
+    old = _format_options(before, names_before)
+    new = _format_options(after, names_after)
     return [
         f"{key}: {old[key] or 'none'} -> {new[key] or 'none'}"
         for key in old
@@ -190,8 +191,10 @@ def list_changes(
 
 
 def _format_options(config: ServiceDescription, names: Sequence[str]) -> dict[str, str]:
-    units, flag = ", ".join(config.units), {True: "on", False: "off", None: "default"}
-    interval_ms, entered = config.probe_interval_ms, config.entered
+    units = ", ".join(config.units)
+    flag = {True: "on", False: "off", None: "default"}
+    interval_ms = config.probe_interval_ms
+    entered = config.entered
     return {
         "--name": ", ".join(names),
         "--from": config.source.certificate if config.source else "",

@@ -184,7 +184,8 @@ def build_instructions(config: ServiceDescription, container: Container) -> Inst
 
 def print_notes(ctx: CLIContext, config: ServiceDescription, container: Container) -> None:
     """Say what will happen to the container, before the command waits for its port."""
-    name, notes = config.container, []
+    name = config.container
+    notes = []
     if container.state.status not in {"running", "restarting"}:
         notes.append(f"{name} is not running, and renewals will not start it")
     if container.id:

@@ -64,7 +64,8 @@ def apply(
         changed_at=wall_clock_s(),
         takes_source=change.takes_source,
     )
-    status, removed = None, change.removed
+    status = None
+    removed = change.removed
     if before.config and before.leaf and not set(request.names) <= set(before.leaf.names):
         status, removed = service_names.request_more(ctx, service, config, before.config, change)
 
@@ -108,7 +109,8 @@ def _print_outcome(
     status: ServiceStatus,
     leaf: LeafSummary,
 ) -> int:
-    report, is_new = status.report, leaf != before.leaf
+    report = status.report
+    is_new = leaf != before.leaf
     use = source_use.inspect(config, change.preset)
     used = replace(leaf, names=tuple(name for name in leaf.names if name not in use.other_names))
     instructions = _build_instructions(config, used, change.preset, change.container)
@@ -272,7 +274,8 @@ def _require_deployed(
     names: tuple[str, ...],
 ) -> LeafSummary:
     """Return the live certificate if it has all names and only a port may still lack it."""
-    label, leaf = config.label, service.read_leaf()
+    label = config.label
+    leaf = service.read_leaf()
     if leaf is None:
         raise certs.build_incomplete_error(ctx, f"{label} has no certificate yet", status)
     if status is None or not _is_in_place(service, config, status):

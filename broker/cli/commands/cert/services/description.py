@@ -32,7 +32,8 @@ from broker.common.text import TEXT_LENGTH_MAX
 from broker.wire.hostname import normalize_dns_name
 
 WAIT_MS_MAX = 300_000
-INTERVAL_MS_MIN, INTERVAL_MS_MAX = 40_000, 86_400_000
+INTERVAL_MS_MIN = 40_000
+INTERVAL_MS_MAX = 86_400_000
 UNITS_MAX = 8
 _WAITS = ("probe_wait", "hook_timeout")
 _UNIT = re.compile(r"[A-Za-z0-9_][A-Za-z0-9:_.@\\-]{0,254}")
@@ -197,7 +198,8 @@ def build_change(
     share: bool,
 ) -> ServiceChange:
     """Normalize the options that apply only once."""
-    names, removed = tuple(map(_normalize_name, names)), tuple(map(_normalize_name, removed))
+    names = tuple(map(_normalize_name, names))
+    removed = tuple(map(_normalize_name, removed))
     if both := set(names) & set(removed):
         raise click.UsageError(f"{min(both)} is in both --name and --remove-name")
     return ServiceChange(names, removed, normalize_sites(reset_crl_test), share)

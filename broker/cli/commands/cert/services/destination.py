@@ -108,7 +108,8 @@ def can_node_read_key(config: ServiceDescription, node_user: str) -> bool:
     """Return whether the copies' owner or group is also the node's, as a container's ID may be."""
     if not (config.helper and node_user):
         return False
-    (uid, gid), node = resolve_user_and_group(config.user), pwd.getpwnam(node_user)
+    (uid, gid) = resolve_user_and_group(config.user)
+    node = pwd.getpwnam(node_user)
     is_in_group = config.group_readable and gid in os.getgrouplist(node_user, node.pw_gid)
     return uid == node.pw_uid or is_in_group
 
@@ -354,7 +355,8 @@ def require_no_unrelated_files_overwritten(
     `names` are the names requested for the service, normalized.
     """
     host_pem = read_regular_file_with_size_limit(host_dir / "live" / "cert.pem")
-    place, hint = Path(config.place), "give each service its own --to directory"
+    place = Path(config.place)
+    hint = "give each service its own --to directory"
     with run_as_root_if_started_as_root():
         users = {
             service.label

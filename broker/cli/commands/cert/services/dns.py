@@ -50,7 +50,8 @@ def _build_records(
     servers: list[service_dns.ServiceAddresses],
 ) -> tuple[list[dns_records.Record], list[str]]:
     """Return the records, and the names whose address is unknown."""
-    records, unknown = set(), set()
+    records = set()
+    unknown = set()
     for name, addresses in service_dns.locate(servers):
         if name.endswith(service_dns.MDNS_SUFFIX):
             continue

@@ -96,7 +96,8 @@ def edit(
     certs.check_label(label)
     given = _select_given(options, unset)
     service = certs.ServiceFiles.open(ctx, ctx.create_api_client(), label)
-    previous, leaf = _read_config(ctx, service), service.read_leaf()
+    previous = _read_config(ctx, service)
+    leaf = service.read_leaf()
     if previous.source:
         source.require_no_ca_options(changes.list_given_options())
     elif given.get("source"):
@@ -108,7 +109,8 @@ def edit(
     if needs_setup:
         config, container = _change_setup(ctx, _read_trusted(ctx, service, previous), given)
     else:
-        config, container = _change_node_fields(previous, given), None
+        config = _change_node_fields(previous, given)
+        container = None
     change = description.build_change(names, removed, reset_crl_test, share=share)
     if previous.source and (renames_source or given.keys() & {"source", "source_key", "source_ca"}):
         config = source.choose_names(config, change.names, change.removed, previous.source.names)
@@ -174,7 +176,8 @@ def _read_config(ctx: CLIContext, service: certs.ServiceFiles) -> ServiceDescrip
 
 def _suggest_repair(ctx: CLIContext, service: certs.ServiceFiles) -> str:
     """Rebuild what the certificate and root's record tell of a lost `cert add` line."""
-    leaf, config = service.read_leaf(), ServiceDescription(service.label)
+    leaf = service.read_leaf()
+    config = ServiceDescription(service.label)
     config = saved_options.read_from_root(ctx, config) or config
     if service.read_use() == "client":
         config = replace(config, use="client")

@@ -33,13 +33,15 @@ def request_more(
     Raises:
         ConflictError: The names were refused, or have not been granted yet.
     """
-    earlier, removed = service.read_request(), change.removed
+    earlier = service.read_request()
+    removed = change.removed
     was_waiting = service.read_status().wants_names
     request = replace(earlier, names=change.names, renew=False, names_only=True)
     status = service.submit_and_wait(ctx, previous, request)
     summary = f"{config.label} was not changed"
     if status and _is_cause(removed, status.refusal) and service.release(ctx, removed):
-        summary, removed = f"{config.label} only gave up {', '.join(removed)}", ()
+        summary = f"{config.label} only gave up {', '.join(removed)}"
+        removed = ()
         status = service.submit_and_wait(ctx, previous, request)
     if status and status.refusal:
         service.submit(previous, replace(request, names=earlier.names if was_waiting else ()))

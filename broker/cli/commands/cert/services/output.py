@@ -37,8 +37,11 @@ def print_result(
     *,
     is_new: bool,
 ) -> None:
-    label, names, report = config.label, ", ".join(leaf.names), status.report
-    news, upkeep = f"issued a certificate for {label}", "renews them automatically"
+    label = config.label
+    names = ", ".join(leaf.names)
+    report = status.report
+    news = f"issued a certificate for {label}"
+    upkeep = "renews them automatically"
     if source := report.source:
         news = f"{label} has a certificate from {source.issuer}"
         upkeep = f"replaces them when {source.certificate} is renewed"
@@ -103,7 +106,8 @@ def warn_about_ineffective_options(
     names: tuple[str, ...],
     leaf: LeafSummary,
 ) -> None:
-    label, warnings = config.label, []
+    label = config.label
+    warnings = []
     # The CA adds a DNS name to a certificate that would have only addresses.
     has_dns_name = any(is_dns_name(name.removeprefix("*.")) for name in names)
     kept = [n for n in leaf.names if n not in names and (has_dns_name or not is_dns_name(n))]

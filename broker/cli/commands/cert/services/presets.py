@@ -248,7 +248,8 @@ class Preset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         with contextlib.suppress(OSError):
             files = server_config.read(Path(self.config_file))
         sites = virtual_hosts.list_listeners(self.syntax, files, port)
-        known, lines = set(names), ""
+        known = set(names)
+        lines = ""
         if self.syntax == "nginx":
             known &= virtual_hosts.list_nginx_names(files)
         if missing := [name for name in names if name not in known]:

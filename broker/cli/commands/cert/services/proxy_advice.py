@@ -46,7 +46,8 @@ def _split_blocks(text: str) -> Iterator[tuple[set[str], str]]:
             body.append(lexeme)
         elif lexeme == "}":
             yield {word.removeprefix("https://") for word in header}, " ".join(body)
-            header, body = [], []
+            header = []
+            body = []
         elif lexeme == "\n":
             header = []
         else:
@@ -72,7 +73,8 @@ def choose_for_traefik(directory: Path, names: Sequence[str]) -> list[str]:
 
 
 def _read_tree(directory: Path) -> list[server_config.ConfigFile]:
-    files, paths = [], [directory]
+    files = []
+    paths = [directory]
     for path in paths:
         if len(paths) > server_config.FILES_MAX:
             raise OSError(f"{directory} has too many files")

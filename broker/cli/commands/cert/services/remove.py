@@ -116,7 +116,8 @@ def _check_wait(ctx: CLIContext, service: ServiceFiles, *, revoke: bool) -> None
 
 
 def _preview(ctx: CLIContext, service: ServiceFiles, also: str, *, revoke: bool) -> int:
-    label, steps = service.label, []
+    label = service.label
+    steps = []
     revocation = f"revoke the service {label} on {service.host}"
     try:
         if revoke and _has_grant(ctx, service):
@@ -147,7 +148,8 @@ def _carry_out(
     revoke: bool,
     keep_files: bool,
 ) -> int:
-    label, existed = service.label, service.config_file.exists()
+    label = service.label
+    existed = service.config_file.exists()
     # If the CA cannot be reached, nothing is deleted.
     revoked = revoke and service.release(ctx)
     is_lost = ctx.screen.has_problem(ProblemCode.SERVICE_PROBLEM)  # the warning of `release`

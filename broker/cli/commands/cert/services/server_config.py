@@ -15,7 +15,8 @@ from typing import NamedTuple
 from broker.common.host import listeners
 from broker.common.settings.advertised_addresses import join_host_port
 
-FILES_MAX, FILE_BYTES_MAX = 2_000, 4 << 20
+FILES_MAX = 2_000
+FILE_BYTES_MAX = 4 << 20
 OTHER_PORT = 8443
 _COMMENT = re.compile(r"(?:^|(?<=[\s;]))#.*")
 _INCLUDE = re.compile(
@@ -36,7 +37,8 @@ def read(main: Path) -> list[ConfigFile]:
     Raises:
         OSError: A file cannot be read, or there is too much to read.
     """
-    files, paths = [], [main]
+    files = []
+    paths = [main]
     for path in paths:
         if len(paths) > FILES_MAX:
             raise OSError(f"{main} includes too much")

@@ -19,7 +19,8 @@ _FILES_MAX = 32
 
 def require_whole_chain(source: Source, certificate: SourceCertificate) -> None:
     """Raise `FileRejectedError`, with the line that joins the files, if a bundle is missing."""
-    roots, now = source_files.load_roots(source), wall_clock_s()
+    roots = source_files.load_roots(source)
+    now = wall_clock_s()
     problem = chain_check.find_chain_problem(certificate.chain, roots, now) if roots else None
     if problem is None or certificate.stored_key:
         return

@@ -51,7 +51,8 @@ def _describe_direct_use(use: SourceUse) -> str:
 def inspect(config: ServiceDescription, preset: str | None) -> SourceUse:
     if config.source is None or preset is None:
         return SourceUse()
-    server, names = presets.load()[preset], config.source.names
+    server = presets.load()[preset]
+    names = config.source.names
     with run_as_root_if_started_as_root():
         unlisted = server.list_names_without_site(names)
         return SourceUse(

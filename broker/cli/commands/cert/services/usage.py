@@ -16,7 +16,8 @@ from broker.common.host.tls_probe import fetch_certificate_chain
 from broker.common.settings.probe_target import parse_tls_probe_target
 
 CONFIG_ROOT = Path("/etc")
-DIRECTORIES_MAX, PROBE_TIMEOUT_S = 5_000, 2.0
+DIRECTORIES_MAX = 5_000
+PROBE_TIMEOUT_S = 2.0
 _UNUSED = re.compile(r"\..*|.*(-available|~|\.(bak|orig|old|save|dpkg-\w+|rpm\w+))")
 """Files and directories that no server reads. An enabled site is found through its symlink."""
 

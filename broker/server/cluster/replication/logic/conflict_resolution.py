@@ -247,7 +247,8 @@ class UnreplicatedEntry(msgspec.Struct, frozen=True):
         payload = row.payload
         fact = decode_journal_record(payload)
         while isinstance(fact, facts.RecordMergedFromFormerPrimary):
-            origin, payload = fact.origin, fact.payload
+            origin = fact.origin
+            payload = fact.payload
             fact = decode_journal_record(payload)
         return cls(origin, fact, payload)
 
@@ -506,7 +507,8 @@ def find_ca_rollover_conflicts(
 def _make_rollover_conflict_record(
     orphan: UnreplicatedEntry, subject: str, kept: str
 ) -> facts.MergeConflict:
-    origin, rule = orphan.origin, "rollover"
+    origin = orphan.origin
+    rule = "rollover"
     digest = hashlib.sha256(f"{rule}\0{subject}\0{origin.hash}".encode()).hexdigest()
     return facts.MergeConflict(
         review_id=digest[:32],

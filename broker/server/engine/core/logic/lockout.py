@@ -22,14 +22,18 @@ from broker.common.units import Millis, UnixSeconds
 
 IPV6_PREFIX = 64
 """An IPv6 host can use a whole /64, so the /64 counts as one source."""
-SUBNET_PREFIX_IPV4, SUBNET_PREFIX_IPV6 = 24, 48
+SUBNET_PREFIX_IPV4 = 24
+SUBNET_PREFIX_IPV6 = 48
 """Prefix lengths of the subnets that share a limit once the table is full of locked addresses."""
 KEYS_MAX = 1024
 """Maximum number of unlocked keys, and of locked keys, in each table."""
 SUBNETS_MAX = 256
 SUBNET_ATTEMPTS_FACTOR = 16
 
-CODE, INVITE, LOCAL, KEY = "code", "invite", "local", "key"
+CODE = "code"
+INVITE = "invite"
+LOCAL = "local"
+KEY = "key"
 _GUESSABLE = (CODE, LOCAL)
 USE_INVITE_HINT = "or use an invite, which is not blocked (on the CA: certmesh invite create HOST)"
 

@@ -78,7 +78,8 @@ class ClockJumpDetector:
 
     def update_baseline(self, now: UnixSeconds, now_ms: Millis, peers: PeerClockOffset) -> None:
         """Trust the current time unless a jump is still suspect. Call this every few seconds."""
-        boot_s, jump_s = _compute_boot_time_s(now, now_ms), self._measure_jump_s(now, now_ms)
+        boot_s = _compute_boot_time_s(now, now_ms)
+        jump_s = self._measure_jump_s(now, now_ms)
         is_contradicted = peers.members > 0 and not peers.is_local_clock_close_to_peers
         step_s = abs(boot_s - self._latest_s)
         if step_s > WARN_S or is_contradicted:

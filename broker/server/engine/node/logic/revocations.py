@@ -21,7 +21,8 @@ from broker.wire.signed_statements import JournalHeadPosition
 
 Revocations = Mapping[str, int]
 
-NO_EXPIRY, EXPIRED = 0, 1
+NO_EXPIRY = 0
+EXPIRED = 1
 BUNDLE_REVOKED_MAX = 4_000
 """Maximum number of serials, and of members, in a bundle; the newest are kept.
 
@@ -40,7 +41,8 @@ EXPIRY_MARGIN_S = 300
 MEMBER_KIND = "member"
 HOST_CERTIFICATE_KIND = "host-cert"
 """A host certificate that was revoked without its host, until no grace period could cover it."""
-SERIALS_LIST, OUTGROWN_LIST = "serial", "outgrown"
+SERIALS_LIST = "serial"
+OUTGROWN_LIST = "outgrown"
 """The names of a bundle's two lists of serials. Every other list is named after its kind."""
 
 

@@ -11,7 +11,8 @@ PROBLEM_PREFIX = "problem:"
 OWN_PROBLEM_PREFIX = f"{PROBLEM_PREFIX}own:"
 """Marks an alert that a node sends for itself in any role. Key holders do not copy these."""
 URGENT_PROBLEM_STEP = 1
-SSH_RECOVERY_STEP, REMOVAL_STEP = 1, 2
+SSH_RECOVERY_STEP = 1
+REMOVAL_STEP = 2
 ALERTS_PER_EVENT_MAX = 1_024
 """Limit on stored alerts per event type. Beyond it, the operator already knows of the outage."""
 
@@ -26,7 +27,8 @@ ONE_SHOT_EVENTS: tuple[NoticeEvent, ...] = (
     "problem.resolved",
 )
 """Events that are deleted once notified, because they have no resolution."""
-PLANNED_PROMOTION_STEP, UNPLANNED_PROMOTION_STEP = 0, 1
+PLANNED_PROMOTION_STEP = 0
+UNPLANNED_PROMOTION_STEP = 1
 PLANNED_CAUSES = frozenset({"handover", "operator"})
 
 

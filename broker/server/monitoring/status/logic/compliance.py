@@ -88,7 +88,8 @@ def evaluate_compliance(
 
 
 def _evaluate_enrollment_rules(inputs: ComplianceInputs) -> Iterator[ComplianceRuleResult]:
-    policy, profile = inputs.policy, PROFILES[inputs.policy.profile]
+    policy = inputs.policy
+    profile = PROFILES[inputs.policy.profile]
     yield _evaluate_setting_required_by_profile(
         "approval",
         required=profile.approval,

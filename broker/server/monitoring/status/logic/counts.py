@@ -46,7 +46,8 @@ class MemberCounter(msgspec.Struct):
     def begin(self, now_ms: Millis) -> None:
         """Start counting the members, unless a count is in progress or the last is still fresh."""
         if self.after is None and (self._last_ms is None or now_ms - self._last_ms >= COUNT_TTL_MS):
-            self.after, self._enforcing = "", 0
+            self.after = ""
+            self._enforcing = 0
             self._members = Counter()
 
     def add_member(self, role: Role, state: str, *, enforces: bool) -> None:
@@ -56,7 +57,8 @@ class MemberCounter(msgspec.Struct):
 
     def finish(self, now_ms: Millis) -> None:
         """Complete the current count and store it in `last`."""
-        self.last, self._last_ms = MemberCounts(self._members, self._enforcing), now_ms
+        self.last = MemberCounts(self._members, self._enforcing)
+        self._last_ms = now_ms
         self.after = None
 
     def reset(self) -> None:
