@@ -149,6 +149,7 @@ lint-style: $(DEV)
 	$(BIN)/ruff check .
 	$(BIN)/lint-imports --no-logo
 	$(BIN)/python -m contrib.lint.names
+	$(BIN)/python -m contrib.lint.assignments
 	$(BIN)/python -m contrib.lint.branches
 	$(BIN)/python -m contrib.lint.decisions
 lint-types: $(DEV)

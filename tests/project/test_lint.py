@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from contrib.lint import branches, decisions, names
+from contrib.lint import assignments, branches, decisions, names
 
 
 def write_files(root: Path, files: dict[str, str]) -> None:
@@ -73,3 +73,21 @@ def test_only_functions_above_the_decision_limit_are_found(tmp_path: Path) -> No
     write_files(tmp_path, files)
     places = [error.partition(": ")[0] for error in decisions.iter_errors(tmp_path)]
     assert places == ["broker/keys/dense.py:1", "workers/dense.py:2"]
+
+
+@pytest.mark.parametrize(
+    ("line", "is_refused"),
+    [
+        ("a, b = x, y", True),
+        ("self.a, b = (f(), 1)", True),
+        ("a, b = b, a + b", True),
+        ("a, b = b, a", False),
+        ("a, b = pair", False),
+        ("a, *rest = (*words, '')", False),
+        ("pair = x, y", False),
+    ],
+)
+def test_packed_assignment_is_refused_in_the_source(tmp_path, line, is_refused):
+    write_files(tmp_path, {"broker/code.py": line, "tests/test_code.py": line})
+    places = [error.partition(": ")[0] for error in assignments.iter_errors(tmp_path)]
+    assert places == (["broker/code.py:1"] if is_refused else [])
