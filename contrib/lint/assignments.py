@@ -17,7 +17,8 @@ def is_packed(node: ast.Assign) -> bool:
             is_one_value = any(isinstance(part, ast.Starred) for part in (*targets, *values))
             is_swap = sorted(map(ast.unparse, targets)) == sorted(map(ast.unparse, values))
             return len(targets) > 1 and not is_one_value and not is_swap
-    return False
+        case _:
+            return False
 
 
 def iter_errors(root: Path) -> Iterator[str]:
