@@ -119,9 +119,11 @@ def verify_and_parse_response(
 ) -> ApprovalResult:
     """Verify the webhook's HTTP response to `request` and return its decision.
 
-    `signature` is the unmodified value of the response's signature header. Raises:
-    RetryableWebhookError: The status indicates a temporary failure. MalformedMessageError: The
-    response is invalid. It counts as neither approval nor denial.
+    `signature` is the unmodified value of the response's signature header.
+
+    Raises:
+        RetryableWebhookError: The status indicates a temporary failure.
+        MalformedMessageError: The response is invalid. It counts as neither approval nor denial.
     """
     if status == ACCEPTED:
         return prompt_rules.make_leave_pending_result()

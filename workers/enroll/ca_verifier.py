@@ -20,10 +20,15 @@ OTHER_HOLDERS_TIMEOUT_MS = 2_000
 class KeyHolderVerifier:
     """Checks that a server is a CA key holder listed in the newest signed trust bundle.
 
-    Args: root: The pinned root certificate as DER. urls: Where to fetch the bundle. That server
-    need not hold the CA key. server_name: The expected server name, or None if it is not yet known.
-    Raises: CALockedError: The server has no bundle yet. BundleRejectedError: The bundle was not
-    signed by the pinned CA. MeshError: The request failed.
+    Args:
+        root: The pinned root certificate as DER.
+        urls: Where to fetch the bundle. That server need not hold the CA key.
+        server_name: The expected server name, or None if it is not yet known.
+
+    Raises:
+        CALockedError: The server has no bundle yet.
+        BundleRejectedError: The bundle was not signed by the pinned CA.
+        MeshError: The request failed.
     """
 
     def __init__(self, root: bytes, urls: list[str], server_name: str | None) -> None:

@@ -55,9 +55,12 @@ class MailSender(msgspec.Struct, frozen=True):
     def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
         """Send the email.
 
-        Return a message that lists any rejected recipients, else "". Raises: NotificationSendError:
-        The server is unreachable or accepted no recipient. SettingsError: The password file is
-        unusable.
+        Returns:
+            A message that lists any rejected recipients, or "" if there are none.
+
+        Raises:
+            NotificationSendError: The server is unreachable or accepted no recipient.
+            SettingsError: The password file is unusable.
         """
         password = credentials.read_secret(self.target, self.paths) if self.target.user else b""
         try:

@@ -22,9 +22,12 @@ class Sender(Protocol):
     def deliver(self, notice: Notification, sockets: OpenSockets) -> str:
         """Send a notification, possibly blocking.
 
-        Return a warning, or "" if there is none. Raises: NotificationSendError: The target did not
-        accept the notification. MeshError: A local prerequisite, such as a secret file, is
-        unusable.
+        Returns:
+            A warning, or "" if there is none.
+
+        Raises:
+            NotificationSendError: The target did not accept the notification.
+            MeshError: A local prerequisite, such as a secret file, is unusable.
         """
         ...
 

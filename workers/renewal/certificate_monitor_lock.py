@@ -17,8 +17,10 @@ class CertificateMonitorLock:
 
     A hung process keeps the lock until it is killed. As a fallback, a worker without the lock also
     checks the certificate if the broker has no record of one for two consecutive iterations.
-    Concurrent checks are harmless. Args: directory: The certificate directory. It is locked but
-    never written to.
+    Concurrent checks are harmless.
+
+    Args:
+        directory: The certificate directory. It is locked but never written to.
     """
 
     def __init__(self, directory: Path) -> None:

@@ -105,8 +105,11 @@ class ReplicationPollState(msgspec.Struct, frozen=True):
     A standby that has caught up uses long polls, and one that is behind requests again immediately.
     Each request acknowledges the entries received so far, and the primary's trust bundle reflects
     only acknowledged entries. The standby therefore fetches the bundle only once no more entries
-    arrive. Attributes: is_caught_up: The last page reported no further entries. pages: The number
-    of consecutive non-empty pages.
+    arrive.
+
+    Attributes:
+        is_caught_up: The last page reported no further entries.
+        pages: The number of consecutive non-empty pages.
     """
 
     is_caught_up: bool = False

@@ -157,9 +157,10 @@ def require_standby_nomination(
 ) -> None:
     """Require that the member was nominated as a standby in this journal's own history.
 
-    Raises: ConflictError: It was not nominated, or only by an entry merged from a former primary,
-    which an attacker with a stolen standby disk could have forged. NotAMemberError: An attacker
-    could be impersonating the member.
+    Raises:
+        ConflictError: It was not nominated, or only by an entry merged from a former primary, which
+            an attacker with a stolen standby disk could have forged.
+        NotAMemberError: An attacker could be impersonating the member.
     """
     hint = f"on the primary: certmesh standby nominate {member.host}"
     if not member.nominated:

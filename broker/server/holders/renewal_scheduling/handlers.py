@@ -303,8 +303,9 @@ def _queue_task_for_local_worker(
 def _reject_possibly_forged_member(renewal: RenewalState, member: MemberRow) -> None:
     """Refuse to renew a member whose enrollment may be forged, after a CA rollover.
 
-    Raises: NotAMemberError: The member's certificate was issued by a CA node that has since been
-    revoked.
+    Raises:
+        NotAMemberError: The member's certificate was issued by a CA node that has since been
+            revoked.
     """
     rollover = renewal.node.rollover()
     if rollover is not None and rollover.phase == "switched":

@@ -186,7 +186,8 @@ def _check_offered_bundle_is_newer(
 ) -> bool:
     """Return whether the offered trust bundle is newer than the installed one.
 
-    Raises: BundleRejectedError: It is older, or has different content under the same version.
+    Raises:
+        BundleRejectedError: It is older, or has different content under the same version.
     """
     old = wire.get_bundle_version(installed)
     new = wire.get_bundle_version(offered)
