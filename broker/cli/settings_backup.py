@@ -22,7 +22,6 @@ from broker.common.settings.toml_parsing import (
 
 
 def get_settings_backup_path(file: Path) -> Path:
-    """Return the path of a settings file's backup copy."""
     return file.with_name(f".{file.name}.kept")
 
 

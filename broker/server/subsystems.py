@@ -261,7 +261,6 @@ def _replace_settings(subsystems: Subsystems, settings: Settings) -> None:
 
 
 def _load_state_from_previous_run(subsystems: Subsystems) -> None:
-    """Load the state saved by the previous run."""
     load_failed_auth_attempt_counts(subsystems.core)
     load_renewal_rate_limit_state(subsystems.renewal)
     former_names.restore_symlinks(subsystems.core.paths.certificates, subsystems.node.membership)

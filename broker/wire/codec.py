@@ -191,7 +191,6 @@ def _decode_untrusted(body: bytes, decoder: msgspec.msgpack.Decoder[T]) -> T:
 
 
 def convert_error_to_reply(error: errors.MeshError) -> ErrorReply:
-    """Convert an error to its wire form."""
     return ErrorReply(
         code=error.code.value,
         detail=error.detail[:1024],

@@ -29,7 +29,6 @@ class VerifiedJWS(msgspec.Struct, frozen=True):
 
     @property
     def decoded_payload(self) -> dict[str, Any]:
-        """The decoded JSON payload."""
         return self.message.decode_json_payload()
 
     @property

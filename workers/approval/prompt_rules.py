@@ -71,7 +71,6 @@ def make_approval(operator: str, method: str = "") -> ApprovalResult:
 
 
 def make_leave_pending_result() -> ApprovalResult:
-    """Return a result that leaves the request pending."""
     return ApprovalResult(approve=None, operator="", reason="")
 
 

@@ -63,7 +63,6 @@ class EventStreamHandler:
         self._listening: asyncio.Task[None] | None = None
 
     def routes(self) -> tuple[Route, ...]:
-        """Return the route for the event stream."""
         return (
             Route(
                 method="GET",

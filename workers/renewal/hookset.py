@@ -121,7 +121,6 @@ class HookSet:
             self._attempts.clear_finished_attempts(DIRECTORY_EVENTS)
 
     def find_hook(self, name: str) -> HookCommand | None:
-        """Return the hook with the given name, or None."""
         commands = (
             command for stage in STAGES for command in self._list_hook_commands(stage, None)
         )

@@ -132,7 +132,6 @@ class RosterSyncLoop:
         return result
 
     def _count_failure_and_get_retry_delay(self, task: str) -> int:
-        """Count a failure and return the retry delay."""
         self._failures += 1
         if task == "bundle":
             return polling.compute_member_retry_delay_ms(self._failures, self.period_ms)

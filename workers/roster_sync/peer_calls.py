@@ -67,7 +67,6 @@ class PeerCaller:
         self.rejected_as_revoked = False
 
     def close_connections_except(self, sources: Iterable[NodeEndpoint]) -> None:
-        """Close the connections to all peers except `sources`."""
         self._fanout.close_idle_sessions_except({source.host for source in sources})
 
     def call(

@@ -53,7 +53,6 @@ INVALID_RESPONSE = "invalid response"
 
 
 def is_other_node_with_address(source: NodeEndpoint | None, own_host: str) -> bool:
-    """Return whether `source` is another node and has an address."""
     return source is not None and source.host.lower() != own_host.lower() and bool(source.addresses)
 
 

@@ -62,7 +62,6 @@ class ValidationAttempt:
         self._deadline_ms = boottime_ms() + VALIDATION_TIMEOUT_MS
 
     def run(self, item: ValidateChallenge) -> ChallengeValidationResult:
-        """Validate the challenge and return the result."""
         validators: dict[str, Callable[[ValidateChallenge], str]] = {
             "http-01": self._validate_http01_challenge,
             "dns-01": self._validate_dns01_challenge,

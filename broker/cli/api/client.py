@@ -76,7 +76,6 @@ class APIClient:
         self._operator = validate_operator_name(operator) if operator else ""
 
     def connect(self, timeout_s: float) -> socket.socket:
-        """Connect to the API."""
         while True:
             try:
                 return connect_unix_socket(self._path, timeout_s)

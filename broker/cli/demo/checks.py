@@ -62,5 +62,4 @@ def poll_until(
 
 
 def sleep_between_polls(seconds: float) -> None:
-    """Sleep between polls."""
     threading.Event().wait(seconds)

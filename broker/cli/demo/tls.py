@@ -46,7 +46,6 @@ def get_mesh_tls_endpoint(node: DemoNode) -> TLSEndpoint:
 
 
 def get_sample_service_endpoint(node: DemoNode) -> TLSEndpoint:
-    """Return the endpoint of the sample service on `node`."""
     return TLSEndpoint(node.address, APP_PORT, node.server_name)
 
 

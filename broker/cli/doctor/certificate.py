@@ -124,7 +124,6 @@ def _read_live_certificate_status(
 
 
 def _key_matches_certificate(file: Path, certificate: x509.Certificate) -> bool:
-    """Return whether the private key in `file` matches the certificate."""
     key = load_pem_private_key(file.read_bytes(), password=None).public_key()
     key_format = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return key.public_bytes(*key_format) == certificate.public_key().public_bytes(*key_format)

@@ -60,7 +60,6 @@ def find_membership_from_earlier_join(
 
 
 def was_joined_with_invite(membership: Membership, ticket: InviteTicket) -> bool:
-    """Return whether the membership was created with this invite."""
     return membership.invite_id == hashlib.sha256(ticket.secret.encode()).hexdigest()
 
 

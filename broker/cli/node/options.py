@@ -36,7 +36,6 @@ class NodeOptions(msgspec.Struct, frozen=True):
     setting: tuple[str, ...]
 
     def requested_settings(self) -> dict[tuple[str, str], Any]:
-        """Return the settings that these options request."""
         keys: dict[tuple[str, str], Any] = {}
         if self.node_name:
             keys["node", "name"] = self.node_name

@@ -247,7 +247,6 @@ def list_rule_files(home: Path) -> list[Path]:
 
 
 def get_rule_file_path(home: Path, hook: str) -> Path:
-    """Return the path of a hook's polkit rule."""
     return (
         _get_polkit_rules_dir()
         / f"{PREFIX}{quote(hook, safe='')}{_build_rule_filename_suffix(home)}"

@@ -90,7 +90,6 @@ class UserHomeAndXDGPaths(msgspec.Struct, frozen=True):
 def get_default_xdg_directories(
     home: Path, root: Path | None = None, sudo_user: OSUser | None = None
 ) -> UserHomeAndXDGPaths:
-    """Return the default XDG directories under `home`."""
     return UserHomeAndXDGPaths(home, home / ".config", home / ".local" / "share", root, sudo_user)
 
 

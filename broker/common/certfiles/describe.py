@@ -237,7 +237,6 @@ def describe_certificate(certificate: x509.Certificate) -> Description:
 
 
 def describe_csr(der: bytes) -> Description:
-    """Describe the contents of a CSR."""
     try:
         with warnings.catch_warnings(action="ignore"):  # about the length of an attribute
             request = x509.load_der_x509_csr(der)

@@ -99,7 +99,6 @@ class ProcessStartHistory(msgspec.Struct, frozen=True):
                 )
 
     def reset_all_backoffs(self) -> None:
-        """Reset the backoff of all programs."""
         for path in (self.home / "run" / DIRECTORY).glob("*"):
             with contextlib.suppress(OSError):  # another user may have put a non-file here
                 path.unlink()

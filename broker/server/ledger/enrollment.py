@@ -371,7 +371,6 @@ class EnrollmentQueries(Store):
         return self._fetch_int(_PENDING_COUNT)
 
     def list_pending_approval_sources_and_hosts(self) -> list[tuple[str, str]]:
-        """Return the source and host of every pending approval."""
         return [(row[0], row[1]) for row in self._fetch_all(_PENDING_SOURCES)]
 
     def list_expired_approval_ids(self, now: int) -> list[str]:

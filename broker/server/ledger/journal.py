@@ -99,7 +99,6 @@ def insert(connection: Connection, row: JournalRow) -> None:
 
 
 def read_head(connection: Connection) -> JournalHead:
-    """Return the stored journal head."""
     row = connection.execute("SELECT term, sequence, hash FROM head WHERE id = 1").fetchone()
     if row is None:
         raise connection.DatabaseError("the head row is missing")

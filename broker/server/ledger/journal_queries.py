@@ -25,7 +25,6 @@ class JournalQueries(Store):
     """
 
     def get_row_at_sequence(self, sequence: int) -> JournalRow | None:
-        """Return the row with this sequence number, or None."""
         if row := self._fetch_one(_ROW, (sequence,)):
             return JournalRow(*row)
         if not 0 < sequence <= self.get_archived_rows_watermark().sequence:

@@ -140,7 +140,6 @@ class LocalState(Store):
             )
 
     def delete_replies_before(self, cutoff: int) -> None:
-        """Delete replies stored before `cutoff`."""
         with self._join_or_begin_transaction() as connection:
             connection.execute("DELETE FROM requests WHERE at < ?", (cutoff,))
 

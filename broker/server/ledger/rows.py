@@ -43,7 +43,6 @@ class MeshRow(msgspec.Struct, frozen=True):
 
     @property
     def permitted_networks(self) -> tuple[str, ...]:
-        """Permitted networks."""
         return self.policy.networks
 
     @property

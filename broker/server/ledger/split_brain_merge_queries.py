@@ -111,7 +111,6 @@ class MergeQueries(JournalQueries):
         return [one for one in records if isinstance(one, facts.JournalHeadMismatchDetected)]
 
     def list_promotion_timestamps(self) -> list[LogicalTimestamp]:
-        """Return the logical timestamps of all promotions."""
         return [stamp for stamp, _ in self.list_promotions()]
 
     def list_promotions(self) -> list[StampedFact]:

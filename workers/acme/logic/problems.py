@@ -123,7 +123,6 @@ def build_acme_problem_response(http_error: HTTPError) -> ProblemResponse:
 
 
 def build_failed_challenge_problem(proof: ACMEAuthorizationState) -> dict[str, object]:
-    """Return the problem document for a failed challenge."""
     kind = ERROR_PREFIX + proof.problem
     return {"type": kind, "detail": _sanitize_detail(proof.detail), "status": FORBIDDEN}
 

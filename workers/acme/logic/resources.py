@@ -64,7 +64,6 @@ def build_directory_object(base_url: BaseURL, *, invited: bool) -> JSONObject:
 
 
 def build_account_object(base_url: BaseURL, acme_account: ACMEAccount) -> JSONObject:
-    """Return the account object."""
     return {
         "status": acme_account.state,
         "contact": acme_account.contact,
@@ -73,7 +72,6 @@ def build_account_object(base_url: BaseURL, acme_account: ACMEAccount) -> JSONOb
 
 
 def build_order_object(base_url: BaseURL, acme_order: ACMEOrder) -> JSONObject:
-    """Return the order object."""
     indexes = range(len(acme_order.names))
     resource: JSONObject = {
         "status": acme_order.state,
@@ -136,7 +134,6 @@ def build_challenge_object(
 
 
 def _get_authorization_state_at_index(acme_order: ACMEOrder, index: int) -> ACMEAuthorizationState:
-    """Return the authorization state of the order's name at `index`."""
     return acme_order.proofs[index] if acme_order.proofs else ACMEAuthorizationState("granted")
 
 

@@ -62,7 +62,6 @@ class AuditPageHandler:
         self._checked: HashChainVerificationResult | None = None
 
     def build_page_spec(self) -> DashboardPageSpec:
-        """Return the definition of the audit page."""
         return DashboardPageSpec(
             path="/audit",
             title="Audit log",

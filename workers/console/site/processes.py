@@ -45,8 +45,6 @@ class ProcessStatusTile(msgspec.Struct, frozen=True):
 
 
 def build_process_list_page_spec(history: ProcessLivenessHistory) -> DashboardPageSpec:
-    """Return the page that lists all processes."""
-
     async def build_page_context(_request: HTTPRequest, broker: BrokerRequester) -> Content:
         return {"tiles": await _fetch_process_tiles(broker, history)}
 
@@ -62,8 +60,6 @@ def build_process_list_page_spec(history: ProcessLivenessHistory) -> DashboardPa
 def build_process_detail_page_spec(
     history: ProcessLivenessHistory, paths: Paths
 ) -> DashboardPageSpec:
-    """Return the page for a single process."""
-
     async def build_page_context(request: HTTPRequest, broker: BrokerRequester) -> Content:
         name = request.parameters["name"]
         all_tiles = await _fetch_process_tiles(broker, history)

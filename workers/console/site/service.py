@@ -149,7 +149,6 @@ class DashboardSite:
         )
 
     def routes(self) -> tuple[Route, ...]:
-        """Return all dashboard routes."""
         create = next(
             route for route in self._api if (route.method, route.path) == CREATE_INVITE
         ).serve

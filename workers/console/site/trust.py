@@ -18,7 +18,6 @@ from workers.shared.httpserver.routes import BrokerRequester, HTTPRequest, HTTPR
 
 
 def build_root_cert_download_routes() -> tuple[Route, ...]:
-    """Return the route that downloads the root certificate."""
     return (
         Route(
             method="GET",

@@ -60,7 +60,6 @@ class TrustPage:
         self._refreshing = asyncio.Lock()
 
     def routes(self) -> tuple[Route, ...]:
-        """Return the route table."""
         summary = "Show how to install the root certificate."
         page = Route(method="GET", path="/", summary=summary, reply=Ack, serve=self._serve_page)
         files = (

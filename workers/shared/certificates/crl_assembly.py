@@ -35,7 +35,6 @@ class CRLAssembler:
         self._data += part.octets
 
     def build_reply_with_reassembled_crls(self) -> enrollment.CACertificatesAndCRLsReply:
-        """Return the `CACertificatesAndCRLsReply` with the reassembled CRLs."""
         if not self._trust.left_out:
             return self._trust
         lists = decode_untagged_struct(self._data, enrollment.CRLSet, enrollment.CRLS_BYTES_MAX)

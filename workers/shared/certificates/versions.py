@@ -118,7 +118,6 @@ class CertificateVersionCache:
         return certificate
 
     def evict_version(self, name: str) -> None:
-        """Remove a deleted version from the cache."""
         self._entries.pop(name, None)
 
 

@@ -202,7 +202,6 @@ class RequestDispatcher:
 
     @contextlib.contextmanager
     def _reserve_request_body_capacity(self, body_bytes: int) -> Iterator[int]:
-        """Reserve capacity for a request body of up to `body_bytes`."""
         is_large = body_bytes > LARGE_BODY_BYTES
         if is_large and self._large_bodies >= LARGE_BODIES_MAX:
             raise errors.BusyError(

@@ -63,7 +63,6 @@ OriginOf = Callable[[socket], ConnectionOrigin]
 
 
 def get_tcp_connection_origin(peer: socket) -> ConnectionOrigin:
-    """Return the origin of a TCP connection."""
     source, local = (
         normalize_address(str(end[0])) for end in (peer.getpeername(), peer.getsockname())
     )

@@ -73,7 +73,6 @@ class RenewalAttempt(msgspec.Struct):
 
     @property
     def is_current_step_a_broker_request(self) -> bool:
-        """Whether the current step is a request to the broker."""
         return self.step in {"sign", "tell"}
 
     def build_next_request_to_member(self) -> tuple[str, Body]:

@@ -147,7 +147,6 @@ def _hash_file_metadata(files: str) -> str:
 
 @contextmanager
 def _set_environment_temporarily(values: Mapping[str, str]) -> Iterator[None]:
-    """Temporarily set environment variables."""
     before = {name: os.environ.get(name) for name in values}
     os.environ.update(values)
     try:

@@ -51,7 +51,6 @@ def fetch_members(api: APIClient, params: MemberQuery) -> MembersView:
 
 
 def print_member_table(screen: Screen, members: tuple[MemberListEntry, ...], now: int) -> None:
-    """Print the member table."""
     screen.print_table(HEADINGS, [_format_member_row(member, now) for member in members])
 
 

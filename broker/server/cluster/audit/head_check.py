@@ -84,7 +84,6 @@ class JournalHeadWitnessTracker:
         self._mismatches[mismatch.host, mismatch.head.hash] = mismatch
 
     def forget_head_reported_by_member(self, member_id: str) -> None:
-        """Forget the journal head that a former member reported."""
         self._matches.pop(member_id, None)
 
     def count_members_with_matching_head(self, now: UnixSeconds) -> int:

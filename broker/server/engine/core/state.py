@@ -74,7 +74,6 @@ class CoreState(Subsystem):
     busy_ms_max: int = 0
 
     def record_loop_iteration_time(self, duration_ms: int) -> None:
-        """Record the duration of one loop iteration."""
         self.busy_ms_max = max(self.busy_ms_max, duration_ms)
         self.meter.observe_duration_ms(Metric.BROKER_TURN_DURATION_SECONDS, duration_ms)
 

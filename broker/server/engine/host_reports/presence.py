@@ -94,7 +94,6 @@ class PresenceTable:
             self._index_crl_expiry(member_id, presence.crl_until)
 
     def store_latest_heartbeat(self, member_id: str, presence: MemberPresence) -> None:
-        """Store a member's latest heartbeat."""
         self._unindex_crl_expiry(member_id, keep=presence.crl_until)
         self._index_crl_expiry(member_id, presence.crl_until)
         before = self._rows.get(member_id)

@@ -71,7 +71,6 @@ def unregister_worker(
 def release_expired_or_dead_worker_leases(
     processes: ProcessRegistry, batch: Batch, now_ms: Millis
 ) -> None:
-    """Release expired leases and the leases of dead workers."""
     for worker in processes.workers.update_liveness(now_ms):
         log(EventName.WORKER_LOST, instance=worker.instance, liveness=worker.liveness)
         batch.publish(WorkAvailable(Service.WATCHDOG), even_on_rollback=True)

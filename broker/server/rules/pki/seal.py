@@ -264,7 +264,6 @@ _SECRET_DESCRIPTIONS: dict[str, str] = {
 
 
 def unlock_ca_keys_with_credential_file(sealed: SealedKeys, credential: bytes) -> DecryptedCAKeys:
-    """Unlock the CA keys with the credential file's secret."""
     return unlock_ca_keys_with_slot_secret(sealed, "credential", credential)
 
 

@@ -274,7 +274,6 @@ def derive_passphrase_key(entry: KeySlot | EncryptedRootKey, passphrase: bytes) 
 
 
 def derive_argon2id_key(salt: bytes, cost: KDFCost, passphrase: bytes) -> bytes:
-    """Derive a key from a passphrase with Argon2id."""
     return Argon2id(
         salt=salt,
         length=KEY_BYTES,

@@ -321,7 +321,6 @@ def _root_key_copies_after_removal(
 def _can_passphrase_decrypt_root_key_copy(
     sealed: SealedKeys, root: EncryptedRootKey, passphrase: bytes
 ) -> bool:
-    """Return whether `passphrase` decrypts this encrypted copy of the root key."""
     return _try_decrypt_root_key(sealed.with_root_key_copies((root,)), passphrase) is not None
 
 

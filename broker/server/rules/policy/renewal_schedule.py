@@ -107,7 +107,6 @@ class Backoff(msgspec.Struct, frozen=True):
         return Backoff(self.failures + 1, now_ms + wait_ms)
 
     def has_elapsed(self, now_ms: Millis) -> bool:
-        """Return whether the backoff delay has elapsed."""
         return now_ms >= self.not_before_ms
 
 

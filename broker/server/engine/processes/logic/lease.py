@@ -117,14 +117,12 @@ class LeaseTable:
         self._closing.discard(lease_id)
 
     def remove_lease_if_present(self, lease: WorkLease) -> None:
-        """Remove a lease if it still exists."""
         self._closing.discard(lease.lease_id)
         self._grants.pop(lease.lease_id, None)
         if self._held.get(lease.key) == lease.lease_id:
             del self._held[lease.key]
 
     def pop_expired(self, now_ms: Millis) -> tuple[WorkLease, ...]:
-        """Remove and return all expired leases."""
         return self._drop_leases(
             lease for lease in self._grants.values() if now_ms >= lease.expires_ms
         )

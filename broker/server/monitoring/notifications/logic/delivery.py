@@ -170,7 +170,6 @@ class NotificationBuilder(msgspec.Struct, frozen=True):
     problems: Mapping[str, HealthProblem] = msgspec.field(default_factory=dict)
 
     def build_alert_notification(self, notice_id: str, alert: Alert) -> Notification:
-        """Build the notification for a single alert."""
         left_s = int(alert.mark) - self.now if alert.mark else None
         text = get_alert_text(alert)
         if left_s is not None and left_s <= 0:

@@ -51,7 +51,6 @@ class MemberCounter(msgspec.Struct):
             self._members = Counter()
 
     def add_member(self, role: Role, state: str, *, enforces: bool) -> None:
-        """Count one member."""
         self._members[role, state] += 1
         self._enforcing += enforces
 
