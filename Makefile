@@ -240,7 +240,6 @@ generate: reference ## regenerate the schemas, the reference pages and the table
 .PHONY: reference
 reference: $(DEV)
 	@$(BIN)/python -m contrib.generate.documents
-	@$(BIN)/python -m contrib.generate.reliability --write
 
 .PHONY: pictures
 pictures: $(DEV) ## regenerate the dashboard screenshots in docs/images (needs chromium)

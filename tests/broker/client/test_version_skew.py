@@ -57,7 +57,7 @@ def _poll_for_rejection(core: ClientCore) -> bool:
 def test_reply_with_other_wire_version_reports_unsupported_version(
     paths: Paths, fake_broker_sockets: tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
 ) -> None:
-    """The reply cannot be decoded, but it must not be reported as a timeout (covers fault 54)."""
+    """The reply cannot be decoded, but it must not be reported as a timeout."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     core = ClientCore(context, LocalConnector(paths), Service.CONSOLE, "console-0")
     try:
@@ -81,10 +81,7 @@ def test_reply_with_other_wire_version_reports_unsupported_version(
 def test_version_mismatch_is_cleared_when_later_registration_succeeds(
     paths: Paths, fake_broker_sockets: tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
 ) -> None:
-    """During an upgrade, a compatible broker may come back before the worker exits.
-
-    (covers fault 54)
-    """
+    """During an upgrade, a compatible broker may come back before the worker exits."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     core = ClientCore(context, LocalConnector(paths), Service.CONSOLE, "console-0")
     try:
@@ -119,7 +116,7 @@ def _send_welcome_reply(socket: "zmq.Socket[bytes]") -> None:
 def test_reply_of_unknown_kind_raises_unknown_kind_error(
     paths: Paths, fake_broker_sockets: tuple["zmq.Socket[bytes]", "zmq.Socket[bytes]"]
 ) -> None:
-    """Otherwise the request would be resent until it timed out (covers fault 54)."""
+    """Otherwise the request would be resent until it timed out."""
     with BrokerClient(paths, Service.CONSOLE, "console-0") as client:
 
         def is_registered() -> bool:

@@ -33,14 +33,14 @@ def test_wrong_number_of_frames_is_malformed(frames: list[bytes]) -> None:
 
 @pytest.mark.parametrize("version", [b"", b"\x00", b"\x01", b"\x03", b"\x02\x00", b"HTTP/1.1"])
 def test_other_wire_version_raises_unsupported_version(version: bytes) -> None:
-    """The hint says that both sides need the same release (covers fault 54)."""
+    """The hint says that both sides need the same release."""
     with pytest.raises(errors.UnsupportedVersionError) as caught:
         codec.decode_request_envelope([version, codec.encode(CALL)[1]])
     assert "release" in caught.value.hint
 
 
 def test_unknown_message_kind_raises_unknown_kind_error() -> None:
-    """An unknown kind is not malformed, so that a newer peer can fall back (covers fault 54)."""
+    """An unknown kind is not malformed, so that a newer peer can fall back."""
     with pytest.raises(errors.UnknownKindError):
         codec.decode_request_envelope(_frames_for_raw_request({"kind": "brew-coffee"}))
     with pytest.raises(errors.UnknownKindError):
@@ -110,7 +110,7 @@ def test_frame_of_exactly_maximum_size_is_decoded() -> None:
 
 
 def test_deeply_nested_body_is_malformed() -> None:
-    """Reaching the decoder's recursion limit must not crash the process (covers fault 39)."""
+    """Reaching the decoder's recursion limit must not crash the process."""
     for opener in (b"\x91", b"\x81\xa4kind"):
         bomb = opener * (codec.MESSAGE_BYTES_MAX // len(opener))
         with pytest.raises(errors.MalformedMessageError):
@@ -174,7 +174,7 @@ def test_random_bodies_raise_only_mesh_errors(body: bytes) -> None:
 def test_corrupted_golden_messages_raise_only_mesh_errors(
     name: str, place: int, flip: int, cut: int
 ) -> None:
-    """Nearly valid bytes reach deeper into the decoder than random ones (covers fault 39)."""
+    """Nearly valid bytes reach deeper into the decoder than random ones."""
     body = bytearray(load_golden_encodings()[name])
     body[place % len(body)] ^= flip
     damaged = bytes(body[: len(body) - cut])

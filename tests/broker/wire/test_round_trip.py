@@ -201,7 +201,7 @@ def test_journal_record_tags_have_noun_dot_verb_form() -> None:
 
 
 def test_unknown_field_is_ignored() -> None:
-    """A newer peer may send additional fields (covers fault 54)."""
+    """A newer peer may send additional fields."""
     future = {"kind": "roster-moved", "term": 1, "sequence": 2, "weather": "fine"}
     event = decode_event([VERSION_FRAME, msgspec.msgpack.encode(future)])
     assert get_wire_tag(type(event)) == "roster-moved"

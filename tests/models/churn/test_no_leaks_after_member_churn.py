@@ -105,10 +105,7 @@ def test_every_ledger_table_is_declared_bounded_or_historical(
 
 
 def test_ledgers_are_consistent_after_churn(completed_simulation: ChurnSimulation) -> None:
-    """The hash chain verifies and the tables match a replay of the journal.
-
-    (covers guarantee P1)
-    """
+    """The hash chain verifies and the tables match a replay of the journal."""
     for node in completed_simulation.mesh.nodes.values():
         assert node.broker.ledger.verify_chain()[2] is None
         assert node.broker.ledger.find_corrupt_derived_tables() == ()

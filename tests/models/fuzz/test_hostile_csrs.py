@@ -1,4 +1,4 @@
-"""Send hostile CSRs to the parser and to a complete broker (covers fault 44).
+"""Send hostile CSRs to the parser and to a complete broker.
 
 `tests/broker/server/rules/pki/test_csr.py` covers CSRs that a library can produce. This module
 covers validly signed CSRs with handcrafted DER, and CSRs that request names that were not granted.
@@ -119,7 +119,7 @@ MALFORMED_CSRS = {
 
 @pytest.mark.parametrize("case", sorted(MALFORMED_CSRS))
 def test_malformed_csr_is_rejected_within_cpu_limit(case: str) -> None:
-    """The signature is valid, so only the content can cause the rejection (covers fault 44)."""
+    """The signature is valid, so only the content can cause the rejection."""
     spent: list[float] = []
     for _ in range(3):  # the first run includes imports
         began = time.thread_time()
@@ -216,7 +216,7 @@ HOSTILE_NAMES: dict[str, bytes] = {
 def test_ungranted_names_in_csr_are_never_certified(
     in_process_broker: InProcessBroker, case: str
 ) -> None:
-    """The CSR is either rejected or issued without those names (covers fault 44, guarantee P4)."""
+    """The CSR is either rejected or issued without those names."""
     requested = x509.load_der_x509_csr(HOSTILE_NAMES[case])
     host = f"h{sorted(HOSTILE_NAMES).index(case)}"
     try:
@@ -230,7 +230,7 @@ def test_ungranted_names_in_csr_are_never_certified(
 
 
 def test_csr_extensions_are_not_copied_to_certificate(in_process_broker: InProcessBroker) -> None:
-    """Extensions come only from the certificate profile (covers fault 44)."""
+    """Extensions come only from the certificate profile."""
     extensions: list[x509.ExtensionType] = [
         x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00"),
         x509.InhibitAnyPolicy(0),

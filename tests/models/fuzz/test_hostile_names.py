@@ -1,4 +1,4 @@
-"""Host names that look like paths, options or devices, or use other scripts (covers fault 45).
+"""Host names that look like paths, options or devices, or use other scripts.
 
 Names are validated on input and again in the broker. None may create a file outside its directory,
 whether it comes from a joining host, an operator, a settings file, a hook or a heartbeat.
@@ -140,10 +140,7 @@ def list_files(directory: Path) -> set[str]:
 def test_requests_with_hostile_host_name_are_rejected(
     broker_with_member: tuple[InProcessBroker, Any, Path], name: str
 ) -> None:
-    """The error is a `MeshError`, and no file is created or renamed.
-
-    (covers fault 45, guarantee P4)
-    """
+    """The error is a `MeshError`, and no file is created or renamed."""
     broker, _, parent = broker_with_member
     before, hosts = list_files(parent), list_member_hosts(broker)
     for service, request in make_requests_containing_name(name):
@@ -177,7 +174,7 @@ def test_heartbeat_with_hostile_address_does_not_change_endpoint(
 
 @pytest.mark.parametrize("name", HOSTILE_NAMES)
 def test_certificate_store_rejects_hostile_name(home: Path, name: str) -> None:
-    """The name becomes a directory, so the store validates it again (covers fault 45)."""
+    """The name becomes a directory, so the store validates it again."""
     directory = home / "certs"
     directory.mkdir()
     with pytest.raises(NameNotAllowedError):

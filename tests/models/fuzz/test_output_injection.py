@@ -2,8 +2,6 @@
 
 Covers logs, CLI output, mail, HTTP headers and problem documents, each through the real code that
 writes it.
-
-(covers fault 25)
 """
 
 import json
@@ -99,7 +97,7 @@ def log_reader_factory(home: Path) -> Iterator[Callable[[str], Callable[[], str]
 def test_log_fields_cannot_inject_lines(
     log_reader_factory: Callable[[str], Callable[[], str]], output_format: str
 ) -> None:
-    """One event is one line, including library messages and tracebacks (covers guarantee P8)."""
+    """One event is one line, including library messages and tracebacks."""
     read = log_reader_factory(output_format)
     log(EventName.PEER_DISCOVERED, level="info", instance=HOSTILE, names=[HOSTILE], raw=b"\x1b[2J")
     log(EventName.PEER_DISCOVERED, level="info", reason=HOSTILE)
@@ -118,7 +116,7 @@ def test_log_fields_cannot_inject_lines(
 def test_hostile_mdns_names_are_escaped_in_log(
     log_reader_factory: Callable[[str], Callable[[], str]], output_format: str
 ) -> None:
-    """Any host on the LAN can choose these names, and every node logs them (covers fault 25)."""
+    """Any host on the LAN can choose these names, and every node logs them."""
     read, backend_factory = log_reader_factory(output_format), FakeMDNSBackendFactory()
     backend_factory.changes = [("rubbish" + HOSTILE, True), (HOSTILE, True), (HOSTILE, False)]
 
@@ -215,7 +213,7 @@ COMMANDS = (
 def test_cli_output_contains_no_terminal_control_characters(
     hostile_fake_console: FakeConsole, home: Path, arguments: str, output_format: str
 ) -> None:
-    """For example, a member's name must not be able to clear the screen (covers fault 25)."""
+    """For example, a member's name must not be able to clear the screen."""
     output = run_cli(home, *arguments.split(), *filter(None, [output_format]))
     assert output.out + output.err, arguments
     assert "Traceback" not in output.err

@@ -60,10 +60,7 @@ def test_parse_pem_crls_reads_multiple_crls_and_limits_their_count() -> None:
 
 
 def test_parse_pem_crls_takes_linear_time() -> None:
-    """A peer can send 1 MiB of BEGIN lines, which the broker parses on its main loop.
-
-    (covers guarantee P10)
-    """
+    """A peer can send 1 MiB of BEGIN lines, which the broker parses on its main loop."""
     run_fuzz_target(TARGETS["crl-pem"], b"-----BEGIN X509 CRL-----\n" * 40_000)
 
 

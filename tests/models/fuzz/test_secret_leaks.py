@@ -2,8 +2,6 @@
 
 The search covers all files in both homes except those meant to hold a secret, debug logs, the
 command lines and environments of all processes, and the plaintext of all TLS and ZeroMQ traffic.
-
-(covers guarantee P3)
 """
 
 import base64
@@ -313,10 +311,7 @@ def test_leak_scanner_finds_secrets_in_their_allowed_locations(
 
 
 def test_no_secret_leaks_into_files(completed_leak_scenario: LeakScenario) -> None:
-    """No secret leaks into ledgers, debug logs, deployment records, backups or encrypted keys.
-
-    (covers guarantee P3)
-    """
+    """No secret leaks into ledgers, debug logs, deployment records, backups or encrypted keys."""
     for node in (completed_leak_scenario.atlas, completed_leak_scenario.birch):
         wanted = [
             _limit_allowed_files_to_home(secret, node.home)
@@ -328,19 +323,13 @@ def test_no_secret_leaks_into_files(completed_leak_scenario: LeakScenario) -> No
 def test_no_secret_leaks_into_command_lines_or_environments(
     completed_leak_scenario: LeakScenario,
 ) -> None:
-    """Any user can read a command line, and child processes inherit the environment.
-
-    (covers guarantee P3)
-    """
+    """Any user can read a command line, and child processes inherit the environment."""
     assert len(completed_leak_scenario.watch.seen) > 20
     assert completed_leak_scenario.watch.find_leaks(completed_leak_scenario.secrets) == set()
 
 
 def test_no_secret_leaks_into_network_traffic(completed_leak_scenario: LeakScenario) -> None:
-    """Secrets must not leak even inside TLS, because the peer must not learn them.
-
-    (covers guarantee P3)
-    """
+    """Secrets must not leak even inside TLS, because the peer must not learn them."""
     assert (
         find_leaks_in_recordings(
             completed_leak_scenario.recordings, completed_leak_scenario.secrets
@@ -350,7 +339,7 @@ def test_no_secret_leaks_into_network_traffic(completed_leak_scenario: LeakScena
 
 
 def test_aborted_broker_leaves_no_core_dump(completed_leak_scenario: LeakScenario) -> None:
-    """A core dump would contain the CA key (covers guarantee P3)."""
+    """A core dump would contain the CA key."""
     pid = completed_leak_scenario.atlas.get_program_pids()["broker"]
     where = Path(f"/proc/{pid}/cwd").readlink()
     os.kill(pid, signal.SIGABRT)

@@ -55,10 +55,7 @@ def list_regression_corpus_files() -> list[Path]:
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted(TARGETS))
 def test_mutated_input_raises_only_expected_errors(name: str) -> None:
-    """Input from a peer, a file or a user never causes a traceback.
-
-    (covers fault 39, fault 44, fault 50)
-    """
+    """Input from a peer, a file or a user never causes a traceback."""
     target = TARGETS[name]
     seeds = target.seeds()
 
@@ -75,7 +72,7 @@ def test_mutated_input_raises_only_expected_errors(name: str) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted(TARGETS))
 def test_inserted_hostile_tokens_raise_only_expected_errors(name: str) -> None:
-    """Covers deep nesting, invalid UTF-8 and numbers with thousands of digits (covers fault 39)."""
+    """Covers deep nesting, invalid UTF-8 and numbers with thousands of digits."""
     target = TARGETS[name]
     for seed in target.seeds()[:TOKEN_SEEDS_MAX]:
         for data in generate_hostile_token_variants(seed):
@@ -100,7 +97,7 @@ def _is_input_accepted(target: FuzzTarget, seed: bytes) -> bool:
 @pytest.mark.long
 @pytest.mark.parametrize("name", sorted(TARGETS))
 def test_decoding_bombs_stay_within_memory_limit(name: str) -> None:
-    """A 1 MiB input may use at most 16 MiB, whatever lengths it declares (covers fault 39)."""
+    """A 1 MiB input may use at most 16 MiB, whatever lengths it declares."""
     target = TARGETS[name]
     for label, bomb in BOMBS.items():
         peak = measure_peak_memory_bytes(target, bomb[: target.bytes_max])
@@ -115,7 +112,7 @@ def test_regression_corpus_input_passes(path: Path) -> None:
 
 
 def test_journal_verifies_after_broker_fuzzing() -> None:
-    """Rejected and nonsensical requests must not break the hash chain (covers guarantee P1)."""
+    """Rejected and nonsensical requests must not break the hash chain."""
     target = TARGETS["broker"]
     for seed in target.seeds():
         run_fuzz_target(target, seed)

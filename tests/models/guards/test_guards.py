@@ -1,9 +1,10 @@
 """Check that `guards.toml` matches the source. `make guards` performs the actual removals."""
 
+import re
+
 import pytest
 from msgspec.structs import replace
 
-from contrib.generate.reliability.guarantees import PROMISES
 from tests.support.safety_rule_mutations import ROOT, SafetyRuleMutation, load_safety_rule_mutations
 
 
@@ -19,9 +20,10 @@ def test_code_of_each_safety_rule_occurs_once_and_its_test_exists(
 
 
 def test_every_guarantee_has_a_safety_rule_listed_in_guards_toml() -> None:
-    assert {one.docstring_coverage_label for one in PROMISES} - {
-        one.mark for one in load_safety_rule_mutations()
-    } == set()
+    page = (ROOT / "docs/reference/guarantees.md").read_text(encoding="utf-8")
+    guarantees = set(re.findall(r"^\| (P\d+) \|", page, re.MULTILINE))
+    assert guarantees
+    assert guarantees <= {one.mark for one in load_safety_rule_mutations()}
 
 
 def test_removing_a_safety_rule_raises_if_its_code_is_missing_or_occurs_twice() -> None:

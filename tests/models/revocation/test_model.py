@@ -19,10 +19,7 @@ def run_seed() -> Iterator[Callable[[int], None]]:
 def test_revocations_are_never_undone_in_short_randomized_run(
     run_seed: Callable[[int], None],
 ) -> None:
-    """No snapshot rollback, restore, merge, CA rollover or archiving may undo a revocation.
-
-    (covers guarantee P5)
-    """
+    """No snapshot rollback, restore, merge, CA rollover or archiving may undo a revocation."""
     for seed in FAST_SEEDS:
         run_seed(seed)
 

@@ -85,10 +85,7 @@ def list_warnings(cluster: Cluster) -> tuple[str, ...]:
 
 @pytest.mark.long
 def test_snapshot_rollback_keeps_revocations_and_tells_the_operator(cluster: Cluster) -> None:
-    """The rollback appears in the status, in the operator's review list and in a notification.
-
-    (covers fault 53, guarantee P5, guarantee P16)
-    """
+    """The rollback appears in the status, in the operator's review list and in a notification."""
     phone, dora = grant(cluster, "guest", "phone"), grant(cluster, "member", "dora")
     roll_back = cluster.take_snapshot("atlas")
     cluster.primary().ask(Service.CONSOLE, RevokeMember("dora", "", "ann"), RevocationAnswer)
@@ -228,10 +225,7 @@ def test_rollback_of_a_primary_with_a_standby_loses_nothing(cluster: Cluster) ->
 def test_guest_revoked_after_backup_cannot_use_acme_after_restore(
     cluster: Cluster, *, certify: bool
 ) -> None:
-    """The restored ledger may know none of the guest's certificates.
-
-    (covers fault 53, guarantee P5)
-    """
+    """The restored ledger may know none of the guest's certificates."""
     proxy = grant(cluster, "acme", "proxy", certify=certify)
     backup = take_backup(cluster["atlas"].broker)
     revoke_guest(cluster, "proxy")

@@ -49,7 +49,7 @@ def test_mesh_without_faults_keeps_its_primary() -> None:
 
 
 def test_first_standby_replaces_dead_primary_within_grace_period_plus_three_ticks() -> None:
-    """This is the documented failover time (covers guarantee P9)."""
+    """This is the documented failover time."""
     world = make_stable_simulated_mesh()
     world.power_off_node(world.by_host["a"])
     advance_time(world, 30_000 + 3 * 5_000)
@@ -134,7 +134,7 @@ def test_returning_former_primary_becomes_standby_and_writes_nothing_in_old_term
 
 
 def test_key_holders_connected_only_through_member_agree_on_primary() -> None:
-    """Members relay leader heartbeats along with their own (covers fault 30)."""
+    """Members relay leader heartbeats along with their own."""
     world = make_stable_simulated_mesh(holders=2, members=1)
     cut_link_in_both_directions(world, "a", "b")
     cut_link_in_both_directions(world, "a", "c")
@@ -199,7 +199,7 @@ def test_revoked_key_holder_is_skipped_in_failover() -> None:
 
 
 def test_paused_standby_does_not_promote_itself_on_resume() -> None:
-    """A standby must not mistake its own pause for the primary's silence (covers fault 21)."""
+    """A standby must not mistake its own pause for the primary's silence."""
     world = make_stable_simulated_mesh()
     for pause_ms in (16_000, 60_000, 600_000):
         world.pause(world.by_host["b"])
@@ -210,10 +210,7 @@ def test_paused_standby_does_not_promote_itself_on_resume() -> None:
 
 
 def test_paused_primary_that_was_replaced_writes_nothing_on_resume() -> None:
-    """A replaced primary that resumes still believes that it is the primary.
-
-    (covers fault 21, guarantee P4)
-    """
+    """A replaced primary that resumes still believes that it is the primary."""
     world = make_stable_simulated_mesh()
     former = world.by_host["a"]
     world.pause(former)

@@ -15,10 +15,7 @@ BLOCKS = [
 @pytest.mark.long
 @pytest.mark.parametrize("first", BLOCKS)
 def test_random_fault_schedules_violate_no_invariant(first: int) -> None:
-    """The faults include crashes, pauses, partitions, message loss, locked CA keys and restores.
-
-    (covers faults 30, 31, guarantee P9)
-    """
+    """The faults include crashes, pauses, partitions, message loss, locked CA keys and restores."""
     results = run_seed_block("", range(first, first + BLOCK))
     assert results.violations == [], results.violations[0][1]
     assert results.virtual_ms > BLOCK * 200_000
@@ -26,10 +23,7 @@ def test_random_fault_schedules_violate_no_invariant(first: int) -> None:
 
 @pytest.mark.long
 def test_standby_with_flaky_link_never_takes_over() -> None:
-    """The primary stays healthy and reachable by all other nodes.
-
-    (covers faults 27, guarantee P9)
-    """
+    """The primary stays healthy and reachable by all other nodes."""
     results = run_seed_block("cable-counts" + BASELINE_SUFFIX, range(FLAKY_LINK_SEEDS))
     assert results.violations == [], results.violations[0][1]
     assert results.needless_failovers == 0

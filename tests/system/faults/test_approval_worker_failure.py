@@ -72,10 +72,7 @@ def open_enrollment_node() -> Iterator[OpenEnrollmentNode]:
 def test_no_host_is_admitted_while_approval_worker_is_down(
     open_enrollment_node: OpenEnrollmentNode, harm: str
 ) -> None:
-    """A hung worker is restarted and a crash is reported. The request expires.
-
-    (covers fault 47, guarantee P14)
-    """
+    """A hung worker is restarted and a crash is reported. The request expires."""
     crashable = open_enrollment_node.crashable
     before = crashable.node.get_program_pids()["approval"]
     if harm == "dead":

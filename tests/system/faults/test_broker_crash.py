@@ -13,8 +13,7 @@ def test_repeated_broker_kills_neither_lose_nor_duplicate_writes() -> None:
     """The ledger and the replies are checked after each kill.
 
     The checks cover the hash chain, the projections, acknowledged facts and one reply per request
-    ID. For a longer run, use `python -m tests.system.faults.crash --kills 500` (covers fault 1,
-    fault 2, guarantee P1, guarantee P2) (covers guarantee P6).
+    ID. For a longer run, use `python -m tests.system.faults.crash --kills 500`.
     """
     with BrokerForkServer() as launcher:
         result = run_crash_campaign(KILLS, 1, CrashEnvironment(launcher))

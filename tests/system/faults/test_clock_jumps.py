@@ -54,7 +54,7 @@ def test_large_clock_jump_blocks_issuance_until_corrected(
 ) -> None:
     """The clock jumps repeatedly, as with a broken time source.
 
-    No certificate is issued meanwhile and no process exits (covers faults 19, 20, guarantee P13).
+    No certificate is issued meanwhile and no process exits.
     """
     node, clock = node_and_clock
     pids, issued = node.get_program_pids(), _count_issued_certificates(node)
@@ -75,10 +75,7 @@ def test_large_clock_jump_blocks_issuance_until_corrected(
 def test_clock_off_by_hours_warns_without_blocking_issuance(
     node_and_clock: tuple[RealNode, ClockShim], seconds: int
 ) -> None:
-    """An offset of hours is common, as with manual daylight saving time.
-
-    (covers faults 19, 20, guarantee P13)
-    """
+    """An offset of hours is common, as with manual daylight saving time."""
     node, clock = node_and_clock
     pids = node.get_program_pids()
     clock.set(seconds * 1000)
@@ -95,7 +92,7 @@ def test_certificate_issued_with_future_clock_is_replaced(
     """A broker that starts with a wrong clock cannot detect it.
 
     Peers would reject the resulting certificate for a year, so it must be replaced once the clock
-    is corrected (covers fault 19).
+    is corrected.
     """
     node, clock = node_and_clock
     before = _get_certificate_serial(node)

@@ -38,7 +38,7 @@ def cpu_time_ms(pid: int) -> int:
 def test_process_crashing_soon_after_start_is_backed_off_and_reported(
     crashable_node: CrashableNode,
 ) -> None:
-    """On its own, supervisord would restart the process forever without delay (covers fault 9)."""
+    """On its own, supervisord would restart the process forever without delay."""
     pids = crashable_node.node.get_program_pids()
     crashable_node.set_crash_after_start("heartbeat", 1.3)
     os.kill(pids["heartbeat"], signal.SIGKILL)
@@ -86,10 +86,7 @@ def test_process_crashing_soon_after_start_is_backed_off_and_reported(
 def test_process_crashing_at_startup_is_reported_and_restarted_by_the_up_command(
     crashable_node: CrashableNode,
 ) -> None:
-    """The process is retried with increasing delays until `certmesh up` restarts it.
-
-    (covers fault 9)
-    """
+    """The process is retried with increasing delays until `certmesh up` restarts it."""
     crashable_node.set_crash_after_start("approval", 0.01)
     os.kill(crashable_node.node.get_program_pids()["approval"], signal.SIGKILL)
     fatal = eventually(
@@ -116,8 +113,6 @@ def test_external_kill_does_not_trigger_restart_backoff(crashable_node: Crashabl
     """A program killed from outside restarts without delay, since it is not in a crash loop.
 
     Other processes depend on it.
-
-    (covers fault 5)
     """
     for _ in range(EXITS_BEFORE_BACKOFF + 2):
         before = crashable_node.node.get_program_pids()["roster-sync"]
@@ -134,7 +129,7 @@ def test_external_kill_does_not_trigger_restart_backoff(crashable_node: Crashabl
 
 
 def test_out_of_memory_restarts_only_the_affected_process(crashable_node: CrashableNode) -> None:
-    """Memory limits apply per process (covers fault 17)."""
+    """Memory limits apply per process."""
     pids = crashable_node.node.get_program_pids()
     crashable_node.schedule_out_of_memory_crash("renewal-1", 96)
     os.kill(pids["renewal-1"], signal.SIGKILL)
@@ -153,7 +148,7 @@ def test_out_of_memory_restarts_only_the_affected_process(crashable_node: Crasha
 
 @pytest.mark.long
 def test_repeated_node_kills_leak_no_files_or_descriptors(crashable_node: CrashableNode) -> None:
-    """The node starts after each round of SIGKILLs, and nothing accumulates (covers fault 10)."""
+    """The node starts after each round of SIGKILLs, and nothing accumulates."""
     node = crashable_node.node
     files: list[set[str]] = []
     for iteration in range(int(os.environ.get("TEST_ROUNDS", "4"))):

@@ -42,17 +42,14 @@ def test_retry_check_accepts_successful_retry_and_rejection_without_side_effects
 
 
 def test_rejected_retry_of_committed_request_is_detected() -> None:
-    """The request was committed, but the client would conclude that nothing happened.
-
-    (covers guarantee P2)
-    """
+    """The request was committed, but the client would conclude that nothing happened."""
     assert "was committed" in find_retry_violation(
         CASE, CONTROL, make_retry_outcome(REFUSED, *DONE)
     )
 
 
 def test_duplicate_effect_and_changed_reply_are_detected() -> None:
-    """A request must have exactly one effect and one reply (covers guarantee P2)."""
+    """A request must have exactly one effect and one reply."""
     assert "effects" in find_retry_violation(CASE, CONTROL, make_retry_outcome(Ack(), *DONE, *DONE))
     assert "reply changed" in find_retry_violation(
         CASE, CONTROL, make_retry_outcome(REFUSED, *DONE, first=make_reply_envelope(Ack()))
@@ -75,10 +72,7 @@ def tracker_with_pending_request(kind: str) -> tuple[RequestTracker, TrackedRequ
 def test_only_transient_errors_are_accepted_during_crash_run(
     refusal: MeshError, *, is_seen: bool
 ) -> None:
-    """Each request uses a new name, so a conflict means that a retry was not recognized.
-
-    (covers guarantee P2)
-    """
+    """Each request uses a new name, so a conflict means that a retry was not recognized."""
     tracker, pending = tracker_with_pending_request("CreateInvite")
     tracker.record_reply(ReplyEnvelope(pending.request_id, convert_error_to_reply(refusal)))
     assert bool(tracker.violations) is is_seen

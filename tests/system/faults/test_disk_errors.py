@@ -98,8 +98,6 @@ def test_disk_fault_fails_only_writes_and_broker_recovers_without_restart(
     """The error names the file, and no write is lost.
 
     When reads fail too, SQLite reports an intact file as malformed, which must not stop the broker.
-
-    (covers fault 13, fault 14, fault 15, guarantee P12)
     """
     with start_broker_with_console_client(shared_disk_harness, broker_home) as caller:
         first, pid = ask(caller, make_invite_request()), shared_disk_harness.nursery.pid
@@ -127,7 +125,7 @@ def test_disk_fault_fails_only_writes_and_broker_recovers_without_restart(
 def test_operation_fails_if_its_audit_entry_cannot_be_written(
     shared_disk_harness: FaultyDiskHarness, broker_home: BrokerHome
 ) -> None:
-    """The CA stays unlocked when the lock operation cannot be logged (covers fault 60)."""
+    """The CA stays unlocked when the lock operation cannot be logged."""
     with start_broker_with_console_client(shared_disk_harness, broker_home) as caller:
         shared_disk_harness.disk.set(0, FULL.rule(broker_home))
         _assert_storage_error(ask(caller, LockAuthority("root")), broker_home)
@@ -140,10 +138,7 @@ def test_operation_fails_if_its_audit_entry_cannot_be_written(
 def test_ledger_is_reopened_after_failed_sync(
     shared_disk_harness: FaultyDiskHarness, broker_home: BrokerHome
 ) -> None:
-    """The kernel may have dropped the pages, so a second sync would falsely succeed.
-
-    (covers fault 13)
-    """
+    """The kernel may have dropped the pages, so a second sync would falsely succeed."""
     with start_broker_with_console_client(shared_disk_harness, broker_home) as caller:
         once = DiskFaultRule(
             LibcCalls.SYNC, FaultAction.FAIL, errno.EIO, f"{broker_home.paths.home}/", "-wal", 0, 1
@@ -162,7 +157,7 @@ def test_ledger_is_reopened_after_failed_sync(
 def test_startup_disk_error_names_the_file_without_traceback(
     shared_disk_harness: FaultyDiskHarness, broker_home: BrokerHome, fault: DiskFault
 ) -> None:
-    """The error must not suggest restoring a backup over an intact ledger (covers fault 15)."""
+    """The error must not suggest restoring a backup over an intact ledger."""
     shared_disk_harness.disk.set(0, fault.rule(broker_home))
     shared_disk_harness.nursery.start(broker_home)
     with (
@@ -182,7 +177,7 @@ def test_startup_disk_error_names_the_file_without_traceback(
 
 @needs_mount_namespace
 def test_real_read_only_mount_gives_clear_startup_error() -> None:
-    """The kernel may be stricter than the shim (covers fault 15)."""
+    """The kernel may be stricter than the shim."""
     home = BrokerHome.create_with_new_mesh()
     try:
         directory, settings = home.paths.home, home.paths.settings
@@ -205,10 +200,7 @@ def test_real_read_only_mount_gives_clear_startup_error() -> None:
 def test_torn_write_leaves_either_old_or_new_key_slots(
     shared_disk_harness: FaultyDiskHarness, kind: type[AddKeySlot | RemoveKeySlot]
 ) -> None:
-    """The broker is killed halfway through writing a key file or the ledger's WAL.
-
-    (covers fault 12, guarantee P1)
-    """
+    """The broker is killed halfway through writing a key file or the ledger's WAL."""
 
     def arm_torn_write(home: BrokerHome, point: str) -> None:
         part, _, number = point.partition(" ")

@@ -130,10 +130,7 @@ def member_last_seen_time(pair: TwoNodeMesh) -> str:
 def test_legitimate_requests_succeed_while_both_listeners_are_attacked(
     two_node_mesh: TwoNodeMesh,
 ) -> None:
-    """Slow, malformed and flooding clients affect only themselves.
-
-    (covers faults 34, 35, 49, guarantee P10)
-    """
+    """Slow, malformed and flooding clients affect only themselves."""
     pids = two_node_mesh.atlas.get_program_pids()
     gateway = pids["gateway"]
     trusting = as_member = two_node_mesh.make_member_tls_context()
@@ -185,7 +182,7 @@ CONCURRENT_JOINS = 50
 def test_exactly_one_of_fifty_concurrent_joins_with_one_invite_succeeds(
     two_node_mesh: TwoNodeMesh,
 ) -> None:
-    """The joins use distinct keys and several source addresses (covers fault 43, guarantee P6)."""
+    """The joins use distinct keys and several source addresses."""
     text = str(two_node_mesh.atlas.certmesh("invite", "create", "cedar")["invite"])
     secret = decode_invite(text).secret
     with ThreadPoolExecutor(16) as executor:
@@ -200,10 +197,7 @@ def test_exactly_one_of_fifty_concurrent_joins_with_one_invite_succeeds(
 
 
 def test_totp_lockout_survives_broker_kill(two_node_mesh: TwoNodeMesh) -> None:
-    """A restart does not reset the guess limit, and other sources are unaffected.
-
-    (covers fault 42)
-    """
+    """A restart does not reset the guess limit, and other sources are unaffected."""
     two_node_mesh.atlas.certmesh("enrollment", "open")
     guesser, other = "127.0.2.1", "127.0.2.2"
     guesses = [two_node_mesh.join(guesser, totp=f"{number:06}") for number in range(8)]

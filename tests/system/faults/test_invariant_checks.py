@@ -76,7 +76,7 @@ def test_valid_history_has_no_violations() -> None:
 def test_acknowledged_write_missing_from_ledger_is_detected(
     lost: str, picture: LedgerSnapshot
 ) -> None:
-    """Acknowledged writes must be durable (covers guarantee P1)."""
+    """Acknowledged writes must be durable."""
     assert any(
         f"atlas lost {lost}" in line
         for line in find_invariant_violations(*HISTORY, snapshot=picture)
@@ -84,7 +84,7 @@ def test_acknowledged_write_missing_from_ledger_is_detected(
 
 
 def test_approval_request_missing_from_ledger_is_detected() -> None:
-    """A ticket given to a client must refer to a stored request (covers guarantee P1)."""
+    """A ticket given to a client must refer to a stored request."""
     asked = make_successful_attempt("o9", "join", 40, approval="t1", key="k9", secret="s9")
     assert any(
         "atlas lost request t1" in line for line in find_invariant_violations(*HISTORY, asked)
@@ -92,7 +92,7 @@ def test_approval_request_missing_from_ledger_is_detected() -> None:
 
 
 def test_duplicate_serial_is_detected() -> None:
-    """The duplicate may be in two replies or in one journal (covers guarantee P6)."""
+    """The duplicate may be in two replies or in one journal."""
     other = make_successful_attempt("o5", "renew", 25, serial="52", leaf="a9", key="k5", by="m1")
     assert any(
         "serial 52 is 2 certificates" in line for line in find_invariant_violations(*HISTORY, other)
@@ -105,10 +105,7 @@ def test_duplicate_serial_is_detected() -> None:
 
 
 def test_two_certificates_for_one_request_are_detected() -> None:
-    """Double issuance shows as two certificates for one key, or as differing replies to retries.
-
-    (covers guarantee P2)
-    """
+    """Double issuance shows as two certificates for one key, or as differing replies to retries."""
     twice = replace(SNAPSHOT, keys={("m1", "k2"): 2})
     assert any(
         "key k2 has two" in line for line in find_invariant_violations(*HISTORY, snapshot=twice)
@@ -118,7 +115,7 @@ def test_two_certificates_for_one_request_are_detected() -> None:
 
 
 def test_invite_created_twice_by_a_retry_is_detected() -> None:
-    """A retry after a lost reply must not create a second invite (covers guarantee P2)."""
+    """A retry after a lost reply must not create a second invite."""
     doubled = replace(SNAPSHOT, invites={**SNAPSHOT.invites, "i2": ("nas", "open", "")})
     assert any(
         "2 invites for nas, 1 were" in line
@@ -127,7 +124,7 @@ def test_invite_created_twice_by_a_retry_is_detected() -> None:
 
 
 def test_two_members_with_one_name_or_invite_are_detected() -> None:
-    """A name belongs to one member, and an invite admits one member (covers guarantee P6)."""
+    """A name belongs to one member, and an invite admits one member."""
     members = {"m1": ("nas", "active"), "m2": ("nas", "active")}
     second = make_successful_attempt(
         "o6", "join", 15, **{**JOINED, "serial": "52", "leaf": "a2", "member": "m2"}
@@ -138,7 +135,7 @@ def test_two_members_with_one_name_or_invite_are_detected() -> None:
 
 
 def test_lost_revocation_is_detected() -> None:
-    """Both the ledger and the primary's CRL are checked (covers guarantee P5)."""
+    """Both the ledger and the primary's CRL are checked."""
     assert any(
         "has nas active again" in line for line in find_invariant_violations(*REVOKED_HISTORY)
     )
@@ -162,7 +159,7 @@ def test_stale_crl_on_standby_is_not_a_violation() -> None:
 
 @pytest.mark.parametrize("kind", ["renew", "heartbeat", "report"])
 def test_serving_a_revoked_member_is_detected(kind: str) -> None:
-    """A revocation applies on a node as soon as that node acknowledges it (covers guarantee P5)."""
+    """A revocation applies on a node as soon as that node acknowledges it."""
     late = make_successful_attempt("o7", kind, 50, by="m1")
     assert any(
         "served a revoked member" in line
@@ -176,10 +173,7 @@ def test_request_concurrent_with_revocation_is_not_a_violation() -> None:
 
 
 def test_error_reply_without_error_code_is_detected() -> None:
-    """HTML pages, bare status codes and internal errors are all violations.
-
-    (covers guarantee P15)
-    """
+    """HTML pages, bare status codes and internal errors are all violations."""
     untyped = copy_attempt_with_error(RENEWAL, ErrorCode.INTERNAL, "wrong")
     assert any(
         "every refusal is typed" in line for line in find_invariant_violations(*HISTORY, untyped)
@@ -195,7 +189,7 @@ def test_request_without_final_reply_is_detected(code: ErrorCode) -> None:
 
 
 def test_rejected_retry_of_successful_request_is_detected() -> None:
-    """A retry after a lost reply is not a second use of the invite (covers guarantee P2)."""
+    """A retry after a lost reply is not a second use of the invite."""
     again = copy_attempt_with_error(JOIN, ErrorCode.INVITE_USED)
     assert any(
         "refused without cause" in line for line in find_invariant_violations(*HISTORY, again)
@@ -206,10 +200,7 @@ def test_rejected_retry_of_successful_request_is_detected() -> None:
 
 
 def test_rejection_is_detected_even_if_concurrent_duplicate_succeeds() -> None:
-    """Concurrent copies of a request must get the same reply, in any order.
-
-    (covers guarantee P2)
-    """
+    """Concurrent copies of a request must get the same reply, in any order."""
     duplicate = copy_attempt_with_error(JOIN, ErrorCode.INVITE_USED)
     assert any(
         "refused without cause" in line
@@ -218,10 +209,7 @@ def test_rejection_is_detected_even_if_concurrent_duplicate_succeeds() -> None:
 
 
 def test_rate_limited_retry_of_completed_renewal_is_detected() -> None:
-    """The certificate is in the ledger, but the member would be unable to fetch it.
-
-    (covers guarantee P2)
-    """
+    """The certificate is in the ledger, but the member would be unable to fetch it."""
     again = copy_attempt_with_error(RENEWAL, ErrorCode.RENEWAL_NOT_DUE)
     assert any(
         "refused without cause" in line for line in find_invariant_violations(INVITED, JOIN, again)
@@ -243,10 +231,7 @@ def test_rejecting_second_use_of_invite_is_not_a_violation() -> None:
 
 
 def test_throttling_is_a_violation_unless_the_source_failed_earlier() -> None:
-    """After a failover, joins with unreplicated invites count as failed attempts.
-
-    (covers fault 42)
-    """
+    """After a failover, joins with unreplicated invites count as failed attempts."""
     held = copy_attempt_with_error(replace(JOIN, op="o8"), ErrorCode.THROTTLED)
     assert any(
         "refused without cause" in line for line in find_invariant_violations(*HISTORY, held)
@@ -266,10 +251,7 @@ def test_unrequested_revocation_is_detected() -> None:
 
 
 def test_certificate_issued_without_approval_is_detected() -> None:
-    """Covers issuance with no operator decision and issuance after a denial.
-
-    (covers guarantee P14)
-    """
+    """Covers issuance with no operator decision and issuance after a denial."""
     silent = replace(SNAPSHOT, approvals={"t1": ("issued", "", "m1")})
     assert any(
         "nobody said yes" in line for line in find_invariant_violations(*HISTORY, snapshot=silent)

@@ -101,10 +101,7 @@ def start_and_await_recovery(runner: RunbookRunner, primary: str, serials: set[s
 def test_revocations_survive_snapshot_rollback_and_restore_from_an_older_backup(
     runner: RunbookRunner,
 ) -> None:
-    """The primary is first rolled back, then lost and restored from an even older backup.
-
-    (covers fault 53, guarantee P5, guarantee P16)
-    """
+    """The primary is first rolled back, then lost and restored from an even older backup."""
     usb, snapshot = runner.directory / "usb", runner.directory / "snapshot"
     birch = runner.home("birch") / "certs" / "birch" / "live" / "cert.pem"
     runner.run("atlas", "certmesh", "backup", "create", "-o", "usb/home.cmbackup")

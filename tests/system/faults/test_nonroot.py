@@ -154,7 +154,7 @@ def test_node_works_without_root_privileges(unprivileged_node: UnprivilegedNode)
 def test_up_command_names_the_log_directory_when_it_is_unwritable(
     unprivileged_node: UnprivilegedNode,
 ) -> None:
-    """`certmesh up` must not print a traceback or wait silently (covers fault 15)."""
+    """`certmesh up` must not print a traceback or wait silently."""
     arguments = ["--listen", "127.0.0.1", "--enroll-port", str(PORT), "--mesh-port", str(PORT + 1)]
     unprivileged_node.certmesh("init", "pool", *arguments, "--setting", "ca.kdf_memory=8388608")
     log = unprivileged_node.home / "log"

@@ -76,10 +76,7 @@ def list_member_hosts(node: RealNode) -> set[str]:
 def test_standby_on_a_shared_database_has_every_write_after_failover(
     primary_and_standby: tuple[RealNode, RealNode],
 ) -> None:
-    """No acknowledged write is lost, although nothing is replicated between the nodes.
-
-    (covers fault 26)
-    """
+    """No acknowledged write is lost, although nothing is replicated between the nodes."""
     atlas, birch = primary_and_standby
     invited = atlas.certmesh("invite", "create", "cedar")
     kill_node(atlas)

@@ -18,10 +18,7 @@ NEGATIVE_CONTROL_CUTS = 6
 
 
 def test_power_cut_loses_no_acknowledged_write() -> None:
-    """Cuts alternate between losing all unsynced changes and a random subset.
-
-    (covers fault 11, guarantee P1)
-    """
+    """Cuts alternate between losing all unsynced changes and a random subset."""
     with faulty_disk_harness(journal=True) as harness:
         result = run_crash_campaign(CUTS, 4, harness.make_power_cut_environment(Random(4)))
     assert result.violations == []
@@ -29,10 +26,7 @@ def test_power_cut_loses_no_acknowledged_write() -> None:
 
 
 def test_simulated_power_cut_loses_writes_if_sqlite_synchronous_is_lowered_to_normal() -> None:
-    """Negative control: the simulated power cut really discards unsynced writes.
-
-    (covers fault 11)
-    """
+    """Negative control: the simulated power cut really discards unsynced writes."""
     with faulty_disk_harness(journal=True, weakened="synchronous=NORMAL") as harness:
         result = run_crash_campaign(
             NEGATIVE_CONTROL_CUTS, 4, harness.make_power_cut_environment(None)
@@ -41,7 +35,7 @@ def test_simulated_power_cut_loses_writes_if_sqlite_synchronous_is_lowered_to_no
 
 
 def test_power_cut_leaves_either_old_or_new_key_slots() -> None:
-    """Losing the key files would destroy the CA (covers fault 11, fault 12)."""
+    """Losing the key files would destroy the CA."""
     with faulty_disk_harness(journal=True) as harness:
         stage = _create_mesh_for_retry_cases(harness.homes)
         for kind in (AddKeySlot, RemoveKeySlot):
@@ -49,10 +43,7 @@ def test_power_cut_leaves_either_old_or_new_key_slots() -> None:
 
 
 def test_power_cut_loses_keys_without_directory_fsync() -> None:
-    """Negative control: a rename is durable only after its directory is synced.
-
-    (covers fault 11)
-    """
+    """Negative control: a rename is durable only after its directory is synced."""
     with faulty_disk_harness(journal=True, weakened="names") as harness:
         stage = _create_mesh_for_retry_cases(harness.homes)
         assert any(_find_power_cut_violations(harness, stage, AddKeySlot))

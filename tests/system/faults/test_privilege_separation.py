@@ -111,7 +111,7 @@ def test_processes_have_only_the_capabilities_they_need(
 def test_compromised_gateway_cannot_read_ca_keys_or_ledger(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
-    """The gateway cannot even read the encrypted keys or list the files (covers guarantee P3)."""
+    """The gateway cannot even read the encrypted keys or list the files."""
     tried = multi_user_scenario_results["files"]["gateway_reads"]
     assert len(tried) == 10
     assert set(tried.values()) == {"PermissionError"}, tried
@@ -162,7 +162,7 @@ def test_cert_add_command_gives_the_key_to_the_requested_user_or_fails(
 def test_unrelated_user_cannot_connect_to_any_socket(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
-    """Directory permissions block users that do not belong to the node (covers fault 40)."""
+    """Directory permissions block users that do not belong to the node."""
     assert set(multi_user_scenario_results["files"]["other_user_connects"].values()) == {
         "PermissionError"
     }
@@ -171,20 +171,14 @@ def test_unrelated_user_cannot_connect_to_any_socket(
 def test_unrelated_user_is_rejected_even_with_world_writable_sockets(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
-    """After an accidental `chmod -R a+rwX`, libzmq still checks peer credentials.
-
-    (covers fault 40)
-    """
+    """After an accidental `chmod -R a+rwX`, libzmq still checks peer credentials."""
     assert multi_user_scenario_results["registrations"]["open directory"] == {"beat": "silence"}
 
 
 def test_process_cannot_inspect_another_process_of_the_same_user(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
-    """A compromised gateway cannot read keys from the memory of another gateway.
-
-    (covers guarantee P3)
-    """
+    """A compromised gateway cannot read keys from the memory of another gateway."""
     assert set(multi_user_scenario_results["files"]["debugger"].values()) == {"PermissionError"}
 
 
@@ -195,10 +189,7 @@ def test_process_cannot_inspect_another_process_of_the_same_user(
 def test_process_cannot_register_as_service_of_another_user(
     multi_user_scenario_results: dict[str, Any], user: str, service: str
 ) -> None:
-    """A process that tries to register as another user's service has all its requests rejected.
-
-    (covers faults 40 and 41, fault 40, fault 41)
-    """
+    """A process that tries to register as another user's service has all its requests rejected."""
     replies = multi_user_scenario_results["registrations"][f"{user} as {service}"]
     assert (replies["ready"], replies["before"], replies["after"]) == (
         "forbidden",
@@ -210,17 +201,14 @@ def test_process_cannot_register_as_service_of_another_user(
 def test_gateway_and_worker_users_can_register_but_cannot_lock_the_ca(
     multi_user_scenario_results: dict[str, Any],
 ) -> None:
-    """The gateway user can register as a gateway but cannot lock the CA.
-
-    (covers fault 41, guarantee P4)
-    """
+    """The gateway user can register as a gateway but cannot lock the CA."""
     for user, service in ((GATEWAY_USER, "gateway"), (WORKER_USER, "heartbeat")):
         replies = multi_user_scenario_results["registrations"][f"{user} as {service}"]
         assert (replies["ready"], replies["after"]) == ("welcome", "forbidden")
 
 
 def test_denied_requests_appear_in_audit_log(multi_user_scenario_results: dict[str, Any]) -> None:
-    """A denied registration is logged by UID, and a denied request by service (covers fault 41)."""
+    """A denied registration is logged by UID, and a denied request by service."""
     gateway_uid, worker_uid = (pwd.getpwnam(name).pw_uid for name in (GATEWAY_USER, WORKER_USER))
     assert set(multi_user_scenario_results["denials"]) >= {
         f"uid {gateway_uid} console",

@@ -81,7 +81,7 @@ def params_with_smoke_marks(programs, *chosen, others=()):
 def test_killed_process_restarts_without_affecting_others(
     running_node: RealNode, program: str
 ) -> None:
-    """The node recovers within seconds from a SIGKILL to any one process (covers faults 1, 5)."""
+    """The node recovers within seconds from a SIGKILL to any one process."""
     before = running_node.get_program_pids()
     os.kill(before[program], signal.SIGKILL)
 
@@ -100,10 +100,7 @@ def test_killed_process_restarts_without_affecting_others(
     "program", params_with_smoke_marks(["heartbeat", "renewal-0", "gateway", "broker"], "renewal-0")
 )
 def test_watchdog_restarts_frozen_process(watched_node: RealNode, program: str) -> None:
-    """Only a missed heartbeat reveals a hang, which supervisord cannot detect.
-
-    (covers faults 4, 5)
-    """
+    """Only a missed heartbeat reveals a hang, which supervisord cannot detect."""
     before = watched_node.get_program_pids()[program]
     os.kill(before, signal.SIGSTOP)
     eventually(lambda: watched_node.get_program_pids().get(program, before) != before, within_s=40)
@@ -149,7 +146,7 @@ def post_dummy_join_request(port: int) -> tuple[int, dict[str, Any]]:
 
 @pytest.mark.smoke
 def test_killing_supervisord_kills_all_children(running_node: RealNode) -> None:
-    """`certmesh up` then starts the node cleanly (covers fault 7)."""
+    """`certmesh up` then starts the node cleanly."""
     children = running_node.get_program_pids()
     os.kill(running_node.read_supervisord_pid(), signal.SIGKILL)
     eventually(lambda: not any(is_process_alive(pid) for pid in children.values()))
@@ -160,7 +157,7 @@ def test_killing_supervisord_kills_all_children(running_node: RealNode) -> None:
 
 @pytest.mark.smoke
 def test_shutdown_stops_listeners_then_workers_then_broker(running_node: RealNode) -> None:
-    """Every process exits with status 0 (covers fault 3)."""
+    """Every process exits with status 0."""
     running_node.certmesh("down")
     lines = [line for line in running_node.log("supervisord").splitlines() if " stopped: " in line][
         -len(PROGRAMS) :

@@ -140,10 +140,7 @@ def each_renewed_exactly_once(node: RealNode, members: FakeMembers, hosts: list[
 def test_frozen_worker_loses_its_work_leases_and_is_rejected_after_resuming(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """A worker frozen by SIGSTOP is still alive and believes that its renewal jobs are its own.
-
-    (covers fault 5)
-    """
+    """A worker frozen by SIGSTOP is still alive and believes that its renewal jobs are its own."""
     hosts = enroll_members_due_for_renewal(
         primary_node, fake_members, *make_numbered_host_names("froz", 12)
     )
@@ -189,10 +186,7 @@ def test_frozen_worker_loses_its_work_leases_and_is_rejected_after_resuming(
 def test_worker_killed_during_renewal_causes_no_duplicate_certificates(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """Each renewal resumes after its last step: key generation, signing or delivery.
-
-    (covers faults 5, 6)
-    """
+    """Each renewal resumes after its last step: key generation, signing or delivery."""
     hosts = enroll_members_due_for_renewal(
         primary_node, fake_members, *make_numbered_host_names("kill", 16)
     )
@@ -212,10 +206,7 @@ def test_worker_killed_during_renewal_causes_no_duplicate_certificates(
 def test_hung_members_do_not_delay_renewal_of_others(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """A hung member occupies one concurrent renewal slot until it times out, and is renewed later.
-
-    (covers fault 33, guarantee P10)
-    """
+    """A hung member occupies one renewal slot until it times out, and is renewed later."""
     kinds = {"stuck0": MUTE, "stuck1": HUNG, "stuck2": DRIPPING, "stuck3": REFUSING}
     fake_members.manner = lambda host: kinds.get(host, GOOD)
     enroll_members_due_for_renewal(primary_node, fake_members, *kinds)
@@ -291,10 +282,7 @@ def test_unanswered_delivery_blocks_neither_other_renewals_nor_shutdown(
 def test_broker_killed_during_ca_initiated_renewal_signs_no_duplicates(
     primary_node: RealNode, fake_members: FakeMembers
 ) -> None:
-    """The broker forgets its job assignments, but a retry with one key gets the same certificate.
-
-    (covers guarantee P6)
-    """
+    """The broker forgets its assignments, but a retry with one key gets the same certificate."""
     hosts = enroll_members_due_for_renewal(
         primary_node, fake_members, *make_numbered_host_names("dead", 24)
     )

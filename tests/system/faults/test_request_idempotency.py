@@ -61,10 +61,7 @@ def retry_harness() -> Iterator[RetryHarness]:
 def test_request_interrupted_by_kill_has_one_effect_and_one_reply(
     retry_harness: RetryHarness, kind: type[Request]
 ) -> None:
-    """A client cannot tell a lost reply from a lost request, so it retries.
-
-    (covers fault 2, guarantee P2)
-    """
+    """A client cannot tell a lost reply from a lost request, so it retries."""
     case = CASES[kind]
     control = run_retry_case(retry_harness.lab, retry_harness.stage, case, "")
     assert control.first is not None

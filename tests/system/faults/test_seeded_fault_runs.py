@@ -67,11 +67,7 @@ def run_single_fault_seed(stage: MeshProvider, name: str, seed: int, nodes: int)
 def test_single_node_keeps_invariants_under_fault(
     single_node_mesh: MeshProvider, name: str, seed: int
 ) -> None:
-    """No acknowledged write is lost or duplicated, and every error has a code.
-
-    (covers fault 1, fault 5, fault 7, fault 34) (covers fault 39, fault 43) (covers guarantee P1,
-    guarantee P2, guarantee P5, guarantee P6)
-    """
+    """No acknowledged write is lost or duplicated, and every error has a code."""
     run_single_fault_seed(single_node_mesh, name, seed, 1)
 
 
@@ -79,10 +75,7 @@ def test_single_node_keeps_invariants_under_fault(
 def test_three_nodes_keep_invariants_under_fault(
     three_node_mesh: MeshProvider, name: str, seed: int
 ) -> None:
-    """Once they reconnect, the primary and standby both have every acknowledged write.
-
-    (covers fault 26, fault 29) (covers guarantee P1, guarantee P5, guarantee P6)
-    """
+    """Once they reconnect, the primary and standby both have every acknowledged write."""
     run_single_fault_seed(three_node_mesh, name, seed, 3)
 
 

@@ -79,7 +79,7 @@ def _run_service_impersonation(home: BrokerHome, service: str, identity: str) ->
 
 
 def test_connection_with_identity_in_use_is_ignored(running_broker_home: BrokerHome) -> None:
-    """The second connection gets no reply, and the first is unaffected (covers fault 40)."""
+    """The second connection gets no reply, and the first is unaffected."""
     first = RawBrokerClient(running_broker_home, "console/one/aa")
     try:
         first.register(Service.CONSOLE)
@@ -94,10 +94,7 @@ def test_connection_with_identity_in_use_is_ignored(running_broker_home: BrokerH
 def test_reusing_identity_of_exited_console_grants_no_access(
     running_broker_home: BrokerHome,
 ) -> None:
-    """The broker has not yet noticed the exit when another process takes the identity.
-
-    (covers fault 40)
-    """
+    """The broker has not yet noticed the exit when another process takes the identity."""
     first = RawBrokerClient(running_broker_home, "console/two/bb")
     first.register(Service.CONSOLE)
     first.close()
@@ -113,10 +110,7 @@ def test_reusing_identity_of_exited_console_grants_no_access(
 def test_requests_outside_service_allowlist_are_forbidden(
     running_broker_home: BrokerHome, service: Service
 ) -> None:
-    """Every request type that a service may not send is tried over a real socket.
-
-    (covers fault 41)
-    """
+    """Every request type that a service may not send is tried over a real socket."""
     client = RawBrokerClient(running_broker_home, f"{service}/table/{secrets.token_hex(4)}")
     try:
         client.register(service)

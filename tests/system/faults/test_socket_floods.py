@@ -70,10 +70,7 @@ def flood_unix_socket(path: Path, sockets: list[socket.socket]) -> int:
 def test_broker_low_on_descriptors_rejects_new_clients_and_survives(
     fd_limited_node: RealNode,
 ) -> None:
-    """Otherwise libzmq would abort the process. Connected clients are still served.
-
-    (covers fault 16)
-    """
+    """Otherwise libzmq would abort the process. Connected clients are still served."""
     before = fd_limited_node.get_program_pids()
     path = fd_limited_node.home / "run" / "broker.sock"
     idle = count_open_fds(before["broker"])
@@ -97,8 +94,6 @@ def test_clients_that_never_handshake_do_not_block_the_broker(fd_limited_node: R
     """Clients that never finish the ZeroMQ handshake are dropped, so restarted workers can connect.
 
     They are dropped within seconds.
-
-    (covers fault 16)
     """
     path = fd_limited_node.home / "run" / "control.sock"
     with auto_closing_socket_list() as sockets:
@@ -111,10 +106,7 @@ def test_clients_that_never_handshake_do_not_block_the_broker(fd_limited_node: R
 
 
 def test_gateway_under_connection_flood_reserves_descriptors(fd_limited_node: RealNode) -> None:
-    """The connection cap follows the process limit, so the broker stays reachable.
-
-    (covers fault 16)
-    """
+    """The connection cap follows the process limit, so the broker stays reachable."""
     before = fd_limited_node.get_program_pids()
     idle = count_open_fds(before["gateway"])
     with auto_closing_socket_list() as sockets:
@@ -150,10 +142,7 @@ def make_invalid_zmtp_bytes(rng: random.Random) -> bytes:
 
 
 def test_garbage_on_local_socket_affects_only_that_connection(fd_limited_node: RealNode) -> None:
-    """Sends bad greetings, truncated frames and impossible lengths to all four sockets.
-
-    (covers fault 39)
-    """
+    """Sends bad greetings, truncated frames and impossible lengths to all four sockets."""
     before = fd_limited_node.get_program_pids()
     rng = random.Random(39)
     for round_ in range(400):
@@ -167,10 +156,7 @@ def test_garbage_on_local_socket_affects_only_that_connection(fd_limited_node: R
 
 
 def test_invalid_messages_are_dropped_and_logged_once(fd_limited_node: RealNode) -> None:
-    """Bad frame counts, versions, nesting and text cause one log line per minute.
-
-    (covers fault 39)
-    """
+    """Bad frame counts, versions, nesting and text cause one log line per minute."""
     before = fd_limited_node.get_program_pids()
     rng = random.Random(16)
     bodies = [

@@ -121,7 +121,7 @@ class ConsoleLoadGenerator:
 def test_shutdown_under_load_answers_or_rejects_every_request(
     crashable_node: CrashableNode,
 ) -> None:
-    """Listeners close first, and acknowledged writes are kept (covers fault 3, guarantee P1)."""
+    """Listeners close first, and acknowledged writes are kept."""
     with ConsoleLoadGenerator(crashable_node.node.home) as load:
         eventually(
             lambda: load.outcomes.get("done", 0) > 300 and len(load.invited) > 50, within_s=60
@@ -142,10 +142,7 @@ def test_shutdown_under_load_answers_or_rejects_every_request(
 
 
 def test_shutdown_interrupts_hook_and_next_start_reruns_it(crashable_node: CrashableNode) -> None:
-    """The hook ignores SIGTERM and would run for a minute. The interruption is logged.
-
-    (covers fault 3)
-    """
+    """The hook ignores SIGTERM and would run for a minute. The interruption is logged."""
     home = crashable_node.node.home
     (home / "quick").unlink()
     begun = home / "hook.txt"
@@ -179,7 +176,7 @@ def _last_successful_hook_run(home: Path) -> dict[str, Any] | None:
 
 
 def test_ps_command_shows_why_a_hung_process_was_killed(crashable_node: CrashableNode) -> None:
-    """The entry includes the reason and the time of the kill (covers faults 4, 5)."""
+    """The entry includes the reason and the time of the kill."""
     before = crashable_node.node.get_program_pids()["renewal-0"]
     os.kill(before, signal.SIGSTOP)
     eventually(
@@ -199,7 +196,7 @@ def test_ps_command_shows_why_a_hung_process_was_killed(crashable_node: Crashabl
 def test_ps_command_falls_back_to_supervisord_when_the_console_is_down(
     crashable_node: CrashableNode,
 ) -> None:
-    """The process list is needed most when the console does not respond (covers guarantee P15)."""
+    """The process list is needed most when the console does not respond."""
     crashable_node.set_crash_after_start("console", 0.05)
     os.kill(crashable_node.node.get_program_pids()["console"], signal.SIGKILL)
     table = eventually(
@@ -217,7 +214,7 @@ def test_ps_command_falls_back_to_supervisord_when_the_console_is_down(
 def test_processes_outlast_a_suspended_supervisord_and_the_up_command_resumes_it(
     crashable_node: CrashableNode,
 ) -> None:
-    """Processes keep working even after their log pipes fill up (covers faults 8, 10)."""
+    """Processes keep working even after their log pipes fill up."""
     before = crashable_node.node.get_program_pids()
     supervisord = crashable_node.node.read_supervisord_pid()
     os.kill(supervisord, signal.SIGSTOP)
@@ -238,7 +235,7 @@ def test_processes_outlast_a_suspended_supervisord_and_the_up_command_resumes_it
 
 
 def test_down_command_stops_a_suspended_supervisord(crashable_node: CrashableNode) -> None:
-    """A suspended process must be resumed before it can handle SIGTERM (covers fault 8)."""
+    """A suspended process must be resumed before it can handle SIGTERM."""
     os.kill(crashable_node.node.read_supervisord_pid(), signal.SIGSTOP)
     assert crashable_node.node.certmesh("down")["stopped"]
     crashable_node.node.certmesh("up")
@@ -248,7 +245,7 @@ def test_down_command_stops_a_suspended_supervisord(crashable_node: CrashableNod
 def test_concurrent_up_commands_after_supervisord_is_killed_start_one_broker(
     crashable_node: CrashableNode,
 ) -> None:
-    """No orphaned process keeps a port, a socket or the lock (covers faults 7, 56)."""
+    """No orphaned process keeps a port, a socket or the lock."""
     children = crashable_node.node.get_program_pids()
     os.kill(crashable_node.node.read_supervisord_pid(), signal.SIGKILL)
     starters = [threading.Thread(target=crashable_node.node.run, args=("up",)) for _ in range(2)]
@@ -294,7 +291,7 @@ def _find_broker_pids(home: Path) -> list[int]:
 def test_up_command_recovers_from_a_stale_pid_file_and_stale_sockets(
     crashable_node: CrashableNode,
 ) -> None:
-    """A power cut leaves these files behind, and the PID may have been reused (covers fault 7)."""
+    """A power cut leaves these files behind, and the PID may have been reused."""
     crashable_node.node.certmesh("down")
     run = crashable_node.node.home / "run"
     (run / "supervisord.pid").write_text(f"{os.getpid()}\n")
@@ -310,7 +307,7 @@ def test_up_command_recovers_from_a_stale_pid_file_and_stale_sockets(
 def test_reload_restarts_only_processes_whose_settings_changed(
     crashable_node: CrashableNode,
 ) -> None:
-    """The gateway keeps running, and an invalid settings file changes nothing (covers fault 3)."""
+    """The gateway keeps running, and an invalid settings file changes nothing."""
     settings, before = (
         crashable_node.node.home / "certmesh.toml",
         crashable_node.node.get_program_pids(),

@@ -103,10 +103,7 @@ def _wait_for_exit(process: "subprocess.Popen[str]") -> tuple[int, str]:
 def test_releases_with_different_optional_fields_interoperate(
     stopped_node_paths: Paths, release_source_dirs: dict[str, Path], release: str, side: str
 ) -> None:
-    """An upgrade replaces one process at a time, so a missing field must be harmless.
-
-    (covers fault 54)
-    """
+    """An upgrade replaces one process at a time, so a missing field must be harmless."""
     broker_tree = release_source_dirs[release if side == "broker" else "present"]
     worker_tree = release_source_dirs[release if side == "workers" else "present"]
     with running(stopped_node_paths, broker_tree, "broker", "--foreground") as broker:
@@ -122,10 +119,7 @@ def test_releases_with_different_optional_fields_interoperate(
 def test_unknown_request_is_rejected_with_its_name(
     stopped_node_paths: Paths, release_source_dirs: dict[str, Path]
 ) -> None:
-    """Neither process crashes or hangs, and the log shows which one needs upgrading.
-
-    (covers fault 54)
-    """
+    """Neither process crashes or hangs, and the log shows which one needs upgrading."""
     with running(
         stopped_node_paths, release_source_dirs["present"], "broker", "--foreground"
     ) as broker:
@@ -152,8 +146,6 @@ def test_worker_with_different_wire_version_logs_reason_and_exits(
     """A worker with another wire version exits, because only a restart loads the new release.
 
     Waiting for a compatible broker would never succeed.
-
-    (covers fault 54)
     """
     other = "present" if release == "next" else "next"
     with running(
@@ -172,7 +164,7 @@ def test_worker_with_different_wire_version_logs_reason_and_exits(
 def test_status_warns_about_process_from_different_release(
     stopped_node_paths: Paths, release_source_dirs: dict[str, Path]
 ) -> None:
-    """The operator must be able to see which process was not upgraded (covers fault 54)."""
+    """The operator must be able to see which process was not upgraded."""
     with (
         running(stopped_node_paths, release_source_dirs["present"], "broker", "--foreground"),
         BrokerClient(stopped_node_paths, Service.CONSOLE, "console-test") as console,
@@ -196,7 +188,7 @@ def test_status_warns_about_process_from_different_release(
 
 @pytest.mark.mesh
 def test_restarting_broker_after_upgrade_restarts_all_processes(tmp_path: Path) -> None:
-    """With the new code installed, one broker restart completes the upgrade (covers fault 54)."""
+    """With the new code installed, one broker restart completes the upgrade."""
     tree = patched_releases.copy_source_tree(tmp_path)
     node = RealNode.create(PORT, environment=patched_releases.get_release_env_overrides(tree))
     try:

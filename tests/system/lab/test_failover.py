@@ -22,10 +22,7 @@ pytestmark = [pytest.mark.mesh]
 
 
 def test_powered_off_primary_is_replaced_and_returns_as_standby(mesh: LabMesh) -> None:
-    """There is one primary at a time, and unreplicated entries are merged on return.
-
-    (covers guarantee P9)
-    """
+    """There is one primary at a time, and unreplicated entries are merged on return."""
     atlas, term = mesh.host("atlas"), mesh.term("birch")
     mesh.lab.isolate_host("atlas")
     atlas.certmesh("invite", "create", "rowan")
@@ -95,7 +92,7 @@ def test_lossy_network_neither_triggers_nor_prevents_failover(mesh: LabMesh) -> 
     """All frames are delayed and 10% are lost.
 
     If the successor's heartbeats are lost for longer than the stagger, the next standby also takes
-    over until the two make contact (covers fault 31).
+    over until the two make contact.
     """
     mesh.lab.set_all_link_qualities(BAD_LINK)
     assert_stays_true(lambda: assert_only_primary(mesh, "atlas"), for_s=2.5 * GRACE_S)
@@ -106,7 +103,7 @@ def test_lossy_network_neither_triggers_nor_prevents_failover(mesh: LabMesh) -> 
 
 
 def test_failover_works_without_multicast(mesh: LabMesh) -> None:
-    """Peers are contacted at their roster addresses, so mDNS is optional (covers fault 22)."""
+    """Peers are contacted at their roster addresses, so mDNS is optional."""
     mesh.lab.set_all_link_qualities(LinkQuality(no_multicast=True))
     route = mesh.host("cedar").execute("ip", "route", "del", "224.0.0.0/4", "dev", INTERFACE)
     assert route.returncode == 0, route.stderr

@@ -17,9 +17,7 @@ pytestmark = [pytest.mark.mesh, pytest.mark.long]
 def test_standby_with_flapping_link_never_takes_over(mesh: LabMesh) -> None:
     """A standby must not take over on the first message that it receives after reconnecting.
 
-    In every other outage a member is cut off too, so the first message has stale information
-    (covers fault
-    27, guarantee P9).
+    In every other outage a member is cut off too, so the first message has stale information.
     """
     term = mesh.term("birch")
     for number in range(OUTAGES):

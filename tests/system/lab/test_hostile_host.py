@@ -37,7 +37,7 @@ def get_node_roles_and_terms(mesh: LabMesh) -> list[tuple[str, str, int]]:
 def test_host_announcing_itself_as_primary_is_probed_and_rejected(mesh: LabMesh) -> None:
     """The attacker has the right root pin, a higher term and a standby's name.
 
-    Its CA also has the same name as the real one (covers fault 23, guarantee P8).
+    Its CA also has the same name as the real one.
     """
     states_before = get_node_roles_and_terms(mesh)
     claims = {"role": "primary", "fingerprint": mesh.pin, "term": "99"}
@@ -83,10 +83,7 @@ def test_heartbeat_without_certificate_or_with_revoked_one_is_rejected(mesh: Lab
 
 
 def test_replayed_and_forged_bundles_are_rejected(mesh: LabMesh) -> None:
-    """Old and forged trust bundles are rejected even with the primary's certificate and address.
-
-    (covers faults 36, 37, guarantee P7)
-    """
+    """Old and forged trust bundles are rejected even with the primary's certificate and address."""
     dogwood, states_before = mesh.host("dogwood"), get_node_roles_and_terms(mesh)
     old = successful_response_body(
         send_https_request(dogwood, mesh.initial_primary, BUNDLE, None, None)
@@ -131,7 +128,7 @@ def bundle_rejection_reasons(mesh: LabMesh, name: str) -> str:
 
 
 def test_replayed_heartbeats_of_dead_primary_do_not_prevent_failover(mesh: LabMesh) -> None:
-    """The attacker replays signed responses from the primary's own address (covers fault 24)."""
+    """The attacker replays signed responses from the primary's own address."""
     dogwood = mesh.host("dogwood")
     own = heartbeat(mesh, mesh.serial("dogwood", on="atlas"))
     recorded = successful_response_body(

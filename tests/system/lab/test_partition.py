@@ -41,7 +41,7 @@ CUTS = pytest.mark.parametrize(
 
 @CUTS
 def test_member_relaying_leader_heartbeats_prevents_failover(mesh: LabMesh, cut: Cut) -> None:
-    """One member that reaches both sides is enough, for any duration (covers fault 30)."""
+    """One member that reaches both sides is enough, for any duration."""
     term = mesh.term("birch")
     for standby in STANDBYS:
         cut(mesh, "atlas", standby)
@@ -59,10 +59,7 @@ def lost_contact_with_primary(mesh: LabMesh, standby: str) -> bool:
 
 @CUTS
 def test_isolated_primary_is_replaced_and_steps_down_after_heal(mesh: LabMesh, cut: Cut) -> None:
-    """Exactly one standby takes over, and only one primary remains.
-
-    (covers faults 26, 28, guarantee P9)
-    """
+    """Exactly one standby takes over, and only one primary remains."""
     term = mesh.term("birch")
     for host in (*(member.name for member in mesh.members), OUTSIDER):
         cut(mesh, "atlas", host)
@@ -78,10 +75,7 @@ def test_isolated_primary_is_replaced_and_steps_down_after_heal(mesh: LabMesh, c
 
 
 def test_revocation_by_an_isolated_primary_survives_when_the_partition_heals(mesh: LabMesh) -> None:
-    """An isolated primary accepts only writes that a split-brain merge can reconcile.
-
-    (covers faults 26, 29, guarantee P5)
-    """
+    """An isolated primary accepts only writes that a split-brain merge can reconcile."""
     victim = mesh.enroll_non_member_host()
     mesh.lab.isolate_host("atlas")
     takeover = wait_for_takeover(mesh, "birch")

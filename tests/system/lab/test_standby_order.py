@@ -14,10 +14,7 @@ pytestmark = [pytest.mark.mesh]
 
 
 def test_locked_first_standby_is_skipped(mesh: LabMesh) -> None:
-    """The standby reports that its CA key is locked and never becomes primary.
-
-    (covers fault 32, guarantee P9)
-    """
+    """The standby reports that its CA key is locked and never becomes primary."""
     birch = mesh.host("birch")
     promotions = len(birch.read_log_events("broker", "failover.promoted"))
     birch.certmesh("ca", "lock")
@@ -31,10 +28,7 @@ def test_locked_first_standby_is_skipped(mesh: LabMesh) -> None:
 
 
 def test_dead_first_standby_delays_failover_by_one_stagger_interval(mesh: LabMesh) -> None:
-    """The second standby waits for the first, but only for a limited time.
-
-    (covers fault 32, guarantee P9)
-    """
+    """The second standby waits for the first, but only for a limited time."""
     for lost in ("atlas", "birch"):
         mesh.host(lost).power_off()
     takeover = wait_for_takeover(mesh, "cedar")
@@ -43,10 +37,7 @@ def test_dead_first_standby_delays_failover_by_one_stagger_interval(mesh: LabMes
 
 
 def test_lagging_first_standby_yields_to_second(mesh: LabMesh) -> None:
-    """The first standby knows of a journal entry that it lacks, so the second one takes over.
-
-    (covers fault 32)
-    """
+    """The first standby knows of a journal entry that it lacks, so the second one takes over."""
     mesh.lab.cut("atlas", "birch")
     mesh.host("atlas").certmesh("invite", "create", "rowan")
     eventually(lambda: mesh.get_standby_list_entry("birch", on="cedar").state == "lagging")
@@ -60,7 +51,7 @@ def test_lagging_first_standby_yields_to_second(mesh: LabMesh) -> None:
 
 
 def test_isolated_standby_does_not_take_over_and_reports_why(mesh: LabMesh) -> None:
-    """A node that reaches no peer assumes that it is the one cut off (covers fault 27)."""
+    """A node that reaches no peer assumes that it is the one cut off."""
     term = mesh.term("birch")
     mesh.lab.isolate_host("birch")
     mesh.host("atlas").certmesh("invite", "create", "rowan")

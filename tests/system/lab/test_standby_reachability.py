@@ -23,10 +23,7 @@ PORTS = (7642, 7643)
 def test_standby_with_blocked_ports_is_not_ready_until_they_open(
     lab: Lab, network: ApplyLayout
 ) -> None:
-    """Once its ports open, the standby becomes ready automatically and can take over.
-
-    (covers guarantee P9)
-    """
+    """Once its ports open, the standby becomes ready automatically and can take over."""
     atlas, birch, cedar = network("shared")
     create_tutorial_mesh(atlas, birch, cedar)
     lab.set_blocked_inbound_ports("birch", *PORTS)

@@ -229,10 +229,7 @@ def test_unexpected_work_type_is_completed_as_failed(approval_harness: ApprovalH
 def test_decider_crash_denies_request(
     approval_harness: ApprovalHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A bug must neither admit the host nor leave it waiting forever.
-
-    (covers fault 47, guarantee P14)
-    """
+    """A bug must neither admit the host nor leave it waiting forever."""
     caplog.set_level(logging.DEBUG, "certmesh")
 
     class CrashingDecider:
@@ -318,7 +315,7 @@ def test_input_typed_before_prompt_is_discarded(
 def test_prompt_timeout_denies_request(
     approval_harness: ApprovalHarness, terminal_user: TerminalUser
 ) -> None:
-    """The reason states how long the prompt waited (covers fault 47, guarantee P14)."""
+    """The reason states how long the prompt waited."""
     approval_harness.run_iteration(make_prompting_approval_loop(terminal_user, timeout_ms=1000))
 
     assert approval_harness.get_reported_decision() == ApprovalResult(

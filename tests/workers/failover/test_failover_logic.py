@@ -87,7 +87,7 @@ def test_parse_mdns_record_leaves_invalid_txt_fields_empty(txt: dict[bytes, byte
 
 
 def test_parse_mdns_record_sanitizes_and_truncates_the_instance_name() -> None:
-    """The name appears in terminals and logs (covers fault 25)."""
+    """The name appears in terminals and logs."""
     record = make_mdns_record("evil\x1b[2J\n\u202e" + "x" * 500)
 
     assert record.instance.isprintable()
@@ -115,7 +115,7 @@ def test_parse_mdns_record_limits_the_number_of_addresses() -> None:
 
 
 def test_flood_of_foreign_mdns_records_is_capped_and_keeps_our_own() -> None:
-    """Records of other CAs cannot evict a record of ours (covers fault 23)."""
+    """Records of other CAs cannot evict a record of ours."""
     hints = add_discovered_service({}, "ours", make_mdns_record(), PIN)
     for number in range(500):
         foreign = make_mdns_record(f"flood-{number}", fingerprint="cd" * 32)

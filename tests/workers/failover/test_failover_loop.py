@@ -198,10 +198,7 @@ def test_successful_mtls_probe_is_reported_to_the_broker(
 def test_spoofed_mdns_record_is_not_reported_as_a_probe_result(
     five_second_tick_settings: Settings, worker_context: WorkerContext, stub_broker: StubBroker
 ) -> None:
-    """Anyone can announce `role=primary` with the public fingerprint.
-
-    (covers fault 23, guarantee P8)
-    """
+    """Anyone can announce `role=primary` with the public fingerprint."""
     stub_broker.answers[GetFailoverPlan] = lambda _: make_failover_plan()
     loop = FailoverLoop(
         five_second_tick_settings,
@@ -221,10 +218,7 @@ def test_impostor_at_an_address_from_mdns_is_not_accepted_as_a_ca_key_holder(
     stub_broker: StubBroker,
     ca: SmallCA,
 ) -> None:
-    """The impostors are a server certified by another CA and an ordinary member of this mesh.
-
-    (covers fault 24, guarantee P8)
-    """
+    """The impostors are a server certified by another CA and an ordinary member of this mesh."""
     for signer, name in ((SmallCA("evil"), "node-a"), (ca, "node-m")):
         table: Any = {("POST", "/v1/hello"): lambda _: make_probe_reply()}
         with FakeNode(signer, table, host=name, mutual=False) as impostor:
@@ -427,7 +421,7 @@ def test_disabled_mdns_is_logged_once_and_known_targets_are_still_probed(
     stub_broker: StubBroker,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Failover does not depend on discovery (covers fault 22)."""
+    """Failover does not depend on discovery."""
     outcomes = [failover_loop.run_iteration(worker_context) for _ in range(3)]
 
     assert len(get_logged_event_fields(caplog, EventName.DISCOVERY_DISABLED)) == 1

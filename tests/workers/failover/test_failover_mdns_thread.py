@@ -178,7 +178,7 @@ def test_failed_announcement_is_retried(
 def test_unparsable_record_does_not_restart_the_backend(
     mdns_thread: MDNSThread, mdns_backend_factory: FakeMDNSBackendFactory
 ) -> None:
-    """One malicious packet must not withdraw the primary's announcement (covers fault 25)."""
+    """One malicious packet must not withdraw the primary's announcement."""
     mdns_thread.set_announcement(ANNOUNCEMENT, PIN)
     eventually(lambda: mdns_backend_factory.current_announcement)
 
@@ -344,7 +344,7 @@ def test_mdns_thread_recovers_when_zeroconf_browser_or_engine_stops(
 def test_malformed_mdns_packets_do_not_disrupt_discovery(
     discovery_settings: Discovery, mdns_browser_thread: MDNSThread
 ) -> None:
-    """Sends random bytes and malformed TXT records alongside a valid record (covers fault 25)."""
+    """Sends random bytes and malformed TXT records alongside a valid record."""
     service = discovery_settings.service
     hostile = [
         ServiceInfo(

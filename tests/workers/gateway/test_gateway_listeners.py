@@ -138,7 +138,7 @@ def test_each_request_on_a_keepalive_connection_reaches_the_broker(
 
 
 def test_revoked_member_is_rejected_on_an_open_connection(gateway_harness: GatewayHarness) -> None:
-    """Revocation takes effect without a new handshake (covers guarantee P5)."""
+    """Revocation takes effect without a new handshake."""
 
     def raise_revoked(_request: WhoAmI) -> None:
         raise RevokedError("nas was revoked", hint="join again under another name")
@@ -280,7 +280,7 @@ def test_tls_session_tickets_are_not_issued(gateway_harness: GatewayHarness, lis
 
 
 def test_oversized_body_gets_413(gateway_harness: GatewayHarness) -> None:
-    """Covers both a declared length and a chunked body (covers fault 35)."""
+    """Covers both a declared length and a chunked body."""
     with open_https_client(
         gateway_harness.enroll_port, gateway_harness.make_anonymous_tls_context()
     ) as client:
@@ -321,7 +321,7 @@ def test_connection_that_sends_no_request_is_closed(gateway_harness: GatewayHarn
 @pytest.mark.long
 @with_short_timeouts
 def test_slow_headers_close_the_connection(gateway_harness: GatewayHarness) -> None:
-    """A Slowloris attack must not hold a connection slot (covers fault 35)."""
+    """A Slowloris attack must not hold a connection slot."""
     with open_https_client(
         gateway_harness.enroll_port, gateway_harness.make_anonymous_tls_context()
     ) as client:
@@ -348,7 +348,7 @@ def test_header_timeout_also_applies_to_later_requests(
 @pytest.mark.long
 @pytest.mark.parametrize("server_limits", [replace(LIMITS, body_s=0.4)], ids=["short"])
 def test_slow_body_gets_408(gateway_harness: GatewayHarness) -> None:
-    """An unfinished body must not hold a connection slot (covers fault 35)."""
+    """An unfinished body must not hold a connection slot."""
     with open_https_client(
         gateway_harness.enroll_port, gateway_harness.make_anonymous_tls_context()
     ) as client:
@@ -376,10 +376,7 @@ def test_client_disconnect_during_body_logs_no_traceback(
 
 
 def test_connections_per_address_are_limited(gateway_harness: GatewayHarness) -> None:
-    """Excess connections are closed before the handshake, and freed slots are reused.
-
-    (covers fault 35)
-    """
+    """Excess connections are closed before the handshake, and freed slots are reused."""
     plain = [socket.create_connection(("127.0.0.1", gateway_harness.enroll_port)) for _ in range(4)]
     eventually(lambda: gateway_harness.gateway.enroll.connection_count == 4)
     assert is_tls_client_rejected(
@@ -463,7 +460,7 @@ def test_normalize_address_returns_the_canonical_form_without_scope(told: str, p
 def test_mutual_tls_port_works_while_the_enrollment_port_is_flooded(
     gateway_harness: GatewayHarness,
 ) -> None:
-    """The two listeners have separate connection limits (covers faults 35, 49)."""
+    """The two listeners have separate connection limits."""
     plain = [socket.create_connection(("127.0.0.1", gateway_harness.enroll_port)) for _ in range(8)]
     with open_https_client(
         gateway_harness.mesh_port, gateway_harness.make_member_tls_context()
@@ -474,7 +471,7 @@ def test_mutual_tls_port_works_while_the_enrollment_port_is_flooded(
 
 
 def test_non_tls_traffic_does_not_disrupt_the_listener(gateway_harness: GatewayHarness) -> None:
-    """Port scanners send HTTP, SSH and random bytes (covers fault 34)."""
+    """Port scanners send HTTP, SSH and random bytes."""
     for noise in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\xff\xff" + b"\0" * 64, b"\xff" * 512):
         with socket.create_connection(("127.0.0.1", gateway_harness.mesh_port), timeout=5) as plain:
             plain.sendall(noise)
@@ -594,7 +591,7 @@ def test_invalid_http_gets_400_without_echoing_the_request(gateway_harness: Gate
 
 
 def test_oversized_header_gets_431(gateway_harness: GatewayHarness) -> None:
-    """Memory used for headers is bounded (covers fault 35)."""
+    """Memory used for headers is bounded."""
     with open_https_client(
         gateway_harness.enroll_port, gateway_harness.make_anonymous_tls_context()
     ) as client:
@@ -740,7 +737,7 @@ def test_expect_100_continue_is_answered(gateway_harness: GatewayHarness) -> Non
 
 @pytest.mark.long
 def test_requests_over_the_in_flight_limit_get_429(gateway_harness: GatewayHarness) -> None:
-    """Requests do not queue up behind a slow broker (covers fault 49)."""
+    """Requests do not queue up behind a slow broker."""
 
     def never_reply(_request: WhoAmI) -> None:
         return None

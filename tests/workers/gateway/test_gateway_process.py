@@ -159,7 +159,7 @@ def test_port_in_use_is_logged_and_retried(
 def test_in_flight_request_completes_after_sigterm(
     paths: Paths, start_gateway: StartGateway, free_tcp_port: int
 ) -> None:
-    """Shutdown is graceful (covers fault 3)."""
+    """Shutdown is graceful."""
     lab = TLSServerTestCA()
     write_membership_file(paths, lab.root_pem)
     install_live_certificate(paths, lab.issue_leaf())

@@ -292,7 +292,7 @@ def test_hanging_key_holder_delays_the_iteration_only_until_the_timeout(
     ca: SmallCA,
     settings: Settings,
 ) -> None:
-    """The other key holders still get their heartbeat (covers fault 33, guarantee P10)."""
+    """The other key holders still get their heartbeat."""
     fast = HeartbeatSettings(interval=Duration(4000))
     loop = HeartbeatLoop(msgspec.structs.replace(settings, heartbeat=fast), open_peer_session)
     gate = threading.Event()
@@ -390,7 +390,7 @@ def test_clock_skew_is_detected_and_logged_once(
     fake_primary: FakeNode,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """Certificate validity depends on the clock (covers guarantee P13)."""
+    """Certificate validity depends on the clock."""
     fake_primary.table["POST", "/v1/heartbeat"] = lambda _: make_heartbeat_reply(skew_s=-60)
 
     for _ in range(2):

@@ -303,7 +303,7 @@ def test_deployment_goes_from_stale_to_served_once_the_port_serves_new_certifica
 def test_deployment_interrupted_before_its_hooks_is_resumed_once(
     paths: Paths, settings: Settings, ca: SmallCA, hook_output_file: Path
 ) -> None:
-    """Otherwise the service would keep using the old certificate (covers fault 6)."""
+    """Otherwise the service would keep using the old certificate."""
     add_shell_hook(paths, "web", f"echo $CERTMESH_EVENT $CERTMESH_SERIAL >> {hook_output_file}")
     deployer = make_certificate_deployer(paths, settings)
     deploy_new_certificate(deployer, ca)

@@ -100,7 +100,7 @@ def test_late_failure_of_a_resumed_worker_does_not_overwrite_a_newer_deployment(
 def test_sigkill_while_reactivating_a_certificate_version_leaves_a_matching_key_pair(
     tmp_path: Path, ca: SmallCA
 ) -> None:
-    """The previous version also stays available for rollback (covers fault 6)."""
+    """The previous version also stays available for rollback."""
     deaths: list[str] = []
     while True:
         store = CertificateStore(tmp_path / str(len(deaths)), "nas")

@@ -55,7 +55,7 @@ def run_hook(
 
 
 def test_hook_arguments_are_not_interpreted_by_a_shell(tmp_path: Path) -> None:
-    """Running hooks without a shell prevents command injection (covers fault 46)."""
+    """Running hooks without a shell prevents command injection."""
     result = run_hook("/bin/echo", "$HOME; rm -rf /", "`id`")
     assert (result.exit, result.output) == (0, "$HOME; rm -rf / `id`\n")
     assert not list(tmp_path.iterdir())
@@ -95,7 +95,7 @@ def test_hook_runs_without_pidfd(missing_from: str, monkeypatch: pytest.MonkeyPa
 def test_hook_timeout_kills_the_hook_and_all_its_children(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The hook and its children ignore SIGTERM, so SIGKILL is needed (covers fault 46)."""
+    """The hook and its children ignore SIGTERM, so SIGKILL is needed."""
     pids = tmp_path / "pids"
     script = write_executable_shell_script(
         tmp_path,
@@ -127,7 +127,7 @@ def test_timed_out_hook_that_exits_on_sigterm_gets_no_sigkill(
 
 
 def test_large_hook_output_is_drained_and_only_its_tail_is_kept(tmp_path: Path) -> None:
-    """A full pipe would block the hook forever (covers fault 46)."""
+    """A full pipe would block the hook forever."""
     script = write_executable_shell_script(
         tmp_path, "head -c 3000000 /dev/zero | tr '\\0' x; echo; echo the end"
     )
@@ -164,7 +164,7 @@ def test_hook_for_an_unknown_user_has_exit_status_127() -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires root")
 def test_hook_runs_as_its_configured_user() -> None:
-    """The hook keeps none of root's groups (covers fault 46)."""
+    """The hook keeps none of root's groups."""
     result = run_hook("/usr/bin/id", user="nobody")
     assert "uid=65534" in result.output
     assert "(root)" not in result.output
@@ -233,7 +233,7 @@ def test_executables_in_hooks_d_run_in_name_order(hook_set: HookSet, paths: Path
 
 
 def test_world_writable_hook_is_not_run(hook_set: HookSet, paths: Paths) -> None:
-    """Any user could otherwise run code with the worker's privileges (covers fault 46)."""
+    """Any user could otherwise run code with the worker's privileges."""
     file = Path(
         write_executable_shell_script(paths.home / "hooks.d" / "deploy", "echo evil", "evil")
     )

@@ -38,7 +38,7 @@ def ca() -> SmallCA:
 
 @pytest.mark.long
 def test_hook_that_ignores_shutdown_is_killed_after_the_grace_period(tmp_path: Path) -> None:
-    """The run counts as interrupted, not as timed out (covers fault 3)."""
+    """The run counts as interrupted, not as timed out."""
     pid = tmp_path / "pid"
     command = HookCommand(
         "slow",
@@ -83,7 +83,7 @@ def test_hook_timeout_still_applies_during_shutdown(
 def test_deployment_interrupted_by_shutdown_is_resumed_by_the_next_worker(
     paths: Paths, settings: Settings, ca: SmallCA, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The hooks run again, and nothing is rolled back (covers fault 3)."""
+    """The hooks run again, and nothing is rolled back."""
     monkeypatch.setattr("workers.renewal.hook.SHUTDOWN_GRACE_MS", 0)
     deploy_new_certificate(make_certificate_deployer(paths, settings), ca)
     began = paths.home / "began"

@@ -98,10 +98,7 @@ def test_concurrent_renewals_are_limited_by_the_in_flight_setting() -> None:
 
 
 def test_hung_members_do_not_delay_other_renewals() -> None:
-    """Each hung member occupies only one of the concurrent renewal slots.
-
-    (covers fault 33, guarantee P10)
-    """
+    """Each hung member occupies only one of the concurrent renewal slots."""
     stuck = threading.Event()
     hung = {"m000", "m001"}
 

@@ -32,7 +32,7 @@ def simulate_full_disk() -> Iterator[None]:
 
 
 def test_resuming_a_deployment_on_a_full_disk_runs_hooks_only_once(paths: Paths) -> None:
-    """A crash would restart the worker and reload the service in a loop (covers fault 14)."""
+    """A crash would restart the worker and reload the service in a loop."""
     ca = SmallCA()
     store = CertificateStore(paths.certificates, "nas")
     store.install(ca.sign_csr(store.prepare_csr(), "nas"), ca.issuing, ca.root)

@@ -214,7 +214,7 @@ def test_ca_initiated_renewal_runs_no_hooks_on_the_ca(
     fake_member_and_store: tuple[FakeNode, CertificateStore],
     tmp_path: Path,
 ) -> None:
-    """A member's renewal must not execute commands on the CA's host (covers fault 46)."""
+    """A member's renewal must not execute commands on the CA's host."""
     trace = tmp_path / "trace"
     node, _ = fake_member_and_store
     assert read_live_certificate_serial(certificate_store)

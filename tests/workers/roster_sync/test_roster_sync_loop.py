@@ -236,7 +236,7 @@ def test_no_bundle_is_accepted_from_another_member_at_the_primary_address(
     stub_broker: StubBroker,
     fake_standby: FakeNode,
 ) -> None:
-    """The impostor's certificate is from the right CA but has the wrong name (covers fault 24)."""
+    """The impostor's certificate is from the right CA but has the wrong name."""
     moved = msgspec.structs.replace(endpoint("node-a"), mesh_port=fake_standby.port)
     stub_broker.answers[GetRosterSyncPlan] = lambda _: make_bundle_fetch_plan(moved)
 
@@ -325,10 +325,7 @@ def test_failed_member_sync_retries_with_exponential_backoff(
     stub_broker: StubBroker,
     fake_primary: FakeNode,
 ) -> None:
-    """A new bundle is announced only once, but retries must not flood the primary.
-
-    (covers guarantee P5)
-    """
+    """A new bundle is announced only once, but retries must not flood the primary."""
     working_plan = stub_broker.answers[GetRosterSyncPlan]
     stub_broker.answers[GetRosterSyncPlan] = lambda _: make_bundle_fetch_plan(
         endpoint("node-a", port=9)

@@ -336,7 +336,7 @@ def test_pending_csr_for_former_hostname_is_not_reused(tmp_path: Path, length: i
 
 @pytest.mark.parametrize("host", ["", "a/b", "..", "a\nb", "*.x", "A", "x" * 64, "a." * 127 + "a"])
 def test_invalid_hostname_is_rejected(tmp_path: Path, host: str) -> None:
-    """A name with a slash could escape the certificate directory (covers fault 45)."""
+    """A name with a slash could escape the certificate directory."""
     with pytest.raises(NameNotAllowedError):
         CertificateStore(tmp_path, host)
 
@@ -355,7 +355,7 @@ def test_live_returns_none_when_key_and_certificate_do_not_match(
 def test_kill_at_any_install_step_leaves_matching_key_and_certificate(
     tmp_path: Path, ca: SmallCA, *, renewal: bool
 ) -> None:
-    """Keys must also stay private at every step (covers faults 6, 12)."""
+    """Keys must also stay private at every step."""
     deaths: list[str] = []
     while True:
         store = CertificateStore(tmp_path / str(len(deaths)), "nas")

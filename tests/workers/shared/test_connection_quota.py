@@ -39,7 +39,7 @@ def add_idle_connections(
 
 
 def test_full_quota_evicts_oldest_idle_connection_of_the_largest_group() -> None:
-    """Many connections from one address cannot lock out another address (covers fault 35)."""
+    """Many connections from one address cannot lock out another address."""
     quota: ConnectionQuota[FakeConnection] = ConnectionQuota(4, 5)
     add_idle_connections(quota, "one", 1)
     many = add_idle_connections(quota, "many", 4)
@@ -72,10 +72,7 @@ def test_groups_of_equal_size_do_not_evict_each_other() -> None:
 
 
 def test_overdue_silent_connection_is_evicted_even_from_a_small_group() -> None:
-    """An attacker with more addresses than there are slots cannot lock others out.
-
-    (covers fault 35)
-    """
+    """An attacker with more addresses than there are slots cannot lock others out."""
     quota: ConnectionQuota[FakeConnection] = ConnectionQuota(4, 3)
     add_idle_connections(quota, "member", 1)
     silent = FakeConnection(due_ms=1_000)
@@ -128,7 +125,7 @@ def test_quota_limits_and_counts_hold_under_random_connections(seed: int) -> Non
 
 
 def test_rejections_from_one_source_are_logged_once_a_minute_with_a_count() -> None:
-    """Rejected connections cannot fill the disk with log lines (covers fault 34)."""
+    """Rejected connections cannot fill the disk with log lines."""
     throttle = RejectionLogThrottle()
     first = throttle.count_rejection_and_get_log_entry("a", 0)
     assert first is not None

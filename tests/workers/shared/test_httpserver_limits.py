@@ -111,7 +111,7 @@ def find_log_entries_with_reason(caplog: pytest.LogCaptureFixture, reason: str) 
 def test_full_server_evicts_from_largest_source_to_admit_a_new_one(
     make_server: ServerFactory,
 ) -> None:
-    """One source cannot lock out another (covers fault 35)."""
+    """One source cannot lock out another."""
     server = make_server()
     idle = server.open_idle_connections("192.0.2.7", 4) + server.open_idle_connections(
         "192.0.2.8", 2
@@ -129,7 +129,7 @@ def test_full_server_evicts_from_largest_source_to_admit_a_new_one(
 def test_idle_connections_from_many_addresses_do_not_lock_out_clients(
     make_server: ServerFactory,
 ) -> None:
-    """An attacker on the LAN can use any number of addresses (covers fault 35)."""
+    """An attacker on the LAN can use any number of addresses."""
     server = make_server()
     with server.connect("192.0.2.1") as member:
         assert member.ask("GET", "/healthz").status == 200
@@ -156,7 +156,7 @@ def test_idle_connections_from_many_addresses_do_not_lock_out_clients(
 def test_connection_evicted_right_after_accept_is_closed_and_uncounted(
     make_server: ServerFactory,
 ) -> None:
-    """A leak here would eventually stop a full server from admitting anyone (covers fault 35)."""
+    """A leak here would eventually stop a full server from admitting anyone."""
     server = make_server(connections=2)
 
     def open_three_connections() -> list[socket.socket]:
@@ -177,7 +177,7 @@ def test_connection_evicted_right_after_accept_is_closed_and_uncounted(
 def test_connections_over_the_rate_limit_are_closed_and_logged_once(
     make_server: ServerFactory, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Unauthenticated clients can make the server pay for handshakes (covers fault 35)."""
+    """Unauthenticated clients can make the server pay for handshakes."""
     server = make_server(arrivals_burst=3, arrivals_every_ms=100_000)
     for _ in range(3):
         with server.connect() as client:
@@ -191,7 +191,7 @@ def test_connections_over_the_rate_limit_are_closed_and_logged_once(
 
 
 def test_requests_over_the_rate_limit_get_429_with_retry_after(make_server: ServerFactory) -> None:
-    """Other sources are not throttled (covers fault 49)."""
+    """Other sources are not throttled."""
     server = make_server(requests_burst=2, requests_every_ms=100_000)
     with server.connect() as client:
         assert [client.ask("GET", "/healthz").status for _ in range(2)] == [200, 200]
@@ -205,7 +205,7 @@ def test_requests_over_the_rate_limit_get_429_with_retry_after(make_server: Serv
 
 
 def test_total_header_size_is_limited_across_many_small_headers(make_server: ServerFactory) -> None:
-    """The limit applies whether the headers arrive at once or slowly (covers fault 35)."""
+    """The limit applies whether the headers arrive at once or slowly."""
     server = make_server()
     lines = {f"X-{number}": "x" * 4000 for number in range(12)}
     with server.connect() as client:
@@ -223,7 +223,7 @@ def test_total_header_size_is_limited_across_many_small_headers(make_server: Ser
 
 @pytest.mark.long
 def test_connection_is_closed_if_the_client_never_reads_the_response(paths: Paths) -> None:
-    """Such a client must not hold memory and a connection slot (covers fault 35)."""
+    """Such a client must not hold memory and a connection slot."""
 
     async def send_large_response(_request: web.BaseRequest) -> web.StreamResponse:
         return web.Response(body=b"x" * 16_000_000)
@@ -243,7 +243,7 @@ def test_connection_is_closed_if_the_client_never_reads_the_response(paths: Path
 
 @pytest.mark.long
 def test_pipelined_requests_get_tcp_backpressure(make_server: ServerFactory) -> None:
-    """Unanswered requests must not pile up in the server's memory (covers fault 35)."""
+    """Unanswered requests must not pile up in the server's memory."""
     server = make_server()
     with server.connect() as client:
         client.wire.settimeout(1)
@@ -260,7 +260,7 @@ def test_pipelined_requests_get_tcp_backpressure(make_server: ServerFactory) -> 
 def test_pipelined_requests_over_the_rate_limit_get_a_single_429(
     make_server: ServerFactory,
 ) -> None:
-    """The remaining pipelined requests cost the server nothing (covers fault 35)."""
+    """The remaining pipelined requests cost the server nothing."""
     server = make_server(requests_burst=2, requests_every_ms=100_000)
     with server.connect() as client:
         client.wire.sendall(b"GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n" * 1000)
@@ -275,7 +275,7 @@ def test_pipelined_requests_over_the_rate_limit_get_a_single_429(
 def test_half_closed_tls_client_that_never_reads_is_disconnected(
     paths: Paths, settings: Settings
 ) -> None:
-    """Without our own timeout, asyncio would keep the connection open forever (covers fault 35)."""
+    """Without our own timeout, asyncio would keep the connection open forever."""
     limits = HTTPServerLimits(
         close_timeout_s=0.3, answer_s=0.3, requests_burst=40, requests_every_ms=100
     )
@@ -325,7 +325,7 @@ AMBIGUOUS_REQUESTS = {
 def test_ambiguous_request_is_rejected_and_smuggled_request_is_not_served(
     make_server: ServerFactory, shape: str
 ) -> None:
-    """Covers request smuggling (covers fault 35)."""
+    """Covers request smuggling."""
     server = make_server()
     with server.connect() as client:
         client.wire.sendall(AMBIGUOUS_REQUESTS[shape])

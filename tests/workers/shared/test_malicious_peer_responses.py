@@ -74,7 +74,7 @@ def test_retry_after_from_a_peer_is_capped_at_one_hour(
 def test_huge_redirect_body_is_not_loaded_into_memory(
     mtls_session: PeerSession, malicious_peer: FakeNode
 ) -> None:
-    """By default, requests reads a redirect's whole body before returning (covers fault 33)."""
+    """By default, requests reads a redirect's whole body before returning."""
     page = CannedResponse(bytes(HUGE), 302, {"Location": "/elsewhere"})
     malicious_peer.table["GET", "/v1/whoami"] = lambda _: page
     tracemalloc.start()

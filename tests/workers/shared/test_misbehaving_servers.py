@@ -2,8 +2,6 @@
 
 The server has a valid certificate and sends the bytes from a table. Each call must return within
 its deadline with an expected error type, follow no redirect, and use little memory.
-
-(covers fault 33, guarantee P10)
 """
 
 import contextlib
@@ -260,7 +258,7 @@ def running_misbehaving_server(
 def test_misbehaving_server_causes_known_error_in_bounded_time_and_memory(
     paths: Paths, ca: SmallCA, call: Call, mode: str
 ) -> None:
-    """Worker loops handle only these error types (covers fault 33, guarantee P10)."""
+    """Worker loops handle only these error types."""
     may_succeed = mode in MAY_SUCCEED.get(call, ())
     error_types = (MeshError, requests.RequestException)
 
@@ -280,7 +278,7 @@ def test_misbehaving_server_causes_known_error_in_bounded_time_and_memory(
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.usefixtures("long_timeout")
 def test_no_client_follows_redirects(paths: Paths, ca: SmallCA, call: Call) -> None:
-    """A compromised node must not send this node's requests elsewhere (covers fault 33)."""
+    """A compromised node must not send this node's requests elsewhere."""
     with running_misbehaving_server(ca, paths.home, MODES["another shape"]) as (elsewhere, _):
         target = f"https://127.0.0.1:{elsewhere.port}/v1/whoami".encode()
         moved = b"HTTP/1.1 307 There\r\nLocation: " + target + b"\r\nContent-Length: 0\r\n\r\n"
@@ -295,7 +293,7 @@ def test_no_client_follows_redirects(paths: Paths, ca: SmallCA, call: Call) -> N
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.usefixtures("long_timeout")
 def test_compressed_response_is_rejected(paths: Paths, ca: SmallCA, call: Call) -> None:
-    """The decompressed size of a response cannot be known in advance (covers fault 33)."""
+    """The decompressed size of a response cannot be known in advance."""
     small = gzip.compress(b"{}")
     head = OK + b"Content-Encoding: gzip\r\nContent-Length: %d\r\n\r\n" % len(small)
     with (

@@ -135,7 +135,7 @@ def make_peer_call_returning(result: str) -> Callable[[PeerSessionProtocol], str
 def test_call_all_returns_at_the_deadline_when_one_peer_hangs(
     fanout: ParallelPeerCaller[str], worker_context: WorkerContext, unblock_event: threading.Event
 ) -> None:
-    """The other peers' results are still returned (covers guarantee P10)."""
+    """The other peers' results are still returned."""
     answers = fanout.call_peers_in_parallel(
         {"dead": make_blocking_peer_call(unblock_event), "well": make_peer_call_returning("yes")},
         worker_context,

@@ -336,14 +336,14 @@ def test_unexpected_response_raises_malformed_message(
 def test_oversized_response_raises_oversized_message(
     mtls_session: PeerSession, fake_primary: FakeNode
 ) -> None:
-    """A malicious peer must not exhaust this node's memory (covers fault 33, guarantee P10)."""
+    """A malicious peer must not exhaust this node's memory."""
     fake_primary.table["GET", "/v1/whoami"] = lambda _: b"x" * (ANSWER_BYTES_MAX + 1)
     with pytest.raises(OversizedMessageError):
         call_whoami(mtls_session, fake_primary.endpoint())
 
 
 def test_call_to_a_silent_peer_times_out(mtls_session: PeerSession) -> None:
-    """A silent peer must not block the worker loop (covers fault 33, guarantee P10)."""
+    """A silent peer must not block the worker loop."""
     with socket.create_server(("127.0.0.1", 0)) as mute:
         port = mute.getsockname()[1]
         endpoint = NodeEndpoint("atlas", ("127.0.0.1",), port, port, f"atlas.{DOMAIN}")

@@ -289,7 +289,7 @@ def test_next_iteration_waits_for_the_retry_delay_given_in_the_error(
 def test_worker_heartbeat_reports_state_next_run_and_last_success(
     stub_broker: StubBroker, run_with_script: RunWithScript
 ) -> None:
-    """`certmesh ps` shows these fields (covers guarantee P11)."""
+    """`certmesh ps` shows these fields."""
     loop = FakeWorkerLoop(
         lambda _: IterationResult(next_in_ms=30_000, state="not the primary"), period_ms=1
     )

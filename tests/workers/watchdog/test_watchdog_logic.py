@@ -147,7 +147,7 @@ def _simulate_fatal_restart_times(duration_ms: int) -> list[int]:
 
 
 def test_fatal_program_is_restarted_with_exponential_backoff() -> None:
-    """Bad settings must not cause a busy restart loop (covers fault 9)."""
+    """Bad settings must not cause a busy restart loop."""
     moments = _simulate_fatal_restart_times(400_000)
     gaps = [later - earlier for earlier, later in pairwise(moments)]
     assert moments[0] == 1000

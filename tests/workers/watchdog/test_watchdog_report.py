@@ -71,10 +71,7 @@ def test_has_unrecorded_exit_is_true_only_for_an_exit_not_yet_seen_by_the_watchd
 
 
 def test_watchdog_kill_reason_overrides_the_supervisord_exit_description() -> None:
-    """Supervisord reports every hung process that was killed as just SIGKILL.
-
-    (covers faults 4, 5)
-    """
+    """Supervisord reports every hung process that was killed as just SIGKILL."""
     logged = {"console": ProcessExit("terminated by SIGKILL", was_asked=False)}
     noted = update_process_exit_records({}, [("console", 100)], logged, {100: KILLED}, NOW)
     assert noted["console"] == ExitRecord(100, KILLED, NOW)
@@ -87,10 +84,7 @@ def test_watchdog_kill_reason_overrides_the_supervisord_exit_description() -> No
 
 
 def test_process_in_its_own_restart_delay_is_reported_as_backoff() -> None:
-    """Supervisord shows a delayed process as RUNNING, which would hide a crash loop.
-
-    (covers fault 9)
-    """
+    """Supervisord shows a delayed process as RUNNING, which would hide a crash loop."""
     start = ProcessStartRecord(due_ms=NOW_MS + 4000, ends=7, words="exit status 1", delayed=True)
     past = {"console": ExitRecord(99, "exit status 1", NOW)}
     snapshot = ProcessSnapshot(
@@ -109,7 +103,7 @@ def test_process_in_its_own_restart_delay_is_reported_as_backoff() -> None:
 
 
 def test_startup_timeout_begins_after_the_restart_delay() -> None:
-    """Counting the restart delay would kill a process just before it registers (covers fault 9)."""
+    """Counting the restart delay would kill a process just before it registers."""
     start = ProcessStartRecord(due_ms=NOW_MS, ends=12, words="exit status 1", delayed=True)
     instances = {"console": ProcessInstance(100, 12, Millis(NOW_MS - WAIT_MS_MAX))}
     snapshot = ProcessSnapshot(
@@ -147,7 +141,7 @@ def test_restart_counts_survive_a_watchdog_restart_but_not_a_new_supervisord(
 
 
 def test_restart_count_store_ignores_write_errors(home: Path) -> None:
-    """The watchdog must keep killing hung processes on a full disk (covers guarantee P12)."""
+    """The watchdog must keep killing hung processes on a full disk."""
     store = RestartCountStore(home / "nowhere" / "run")
     store.save({"console": ProcessInstance(100, 4)}, {})
     assert store.load() == ({}, {})

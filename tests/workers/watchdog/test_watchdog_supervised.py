@@ -265,10 +265,7 @@ def test_unresponsive_broker_is_killed(supervised_node: SupervisedNode) -> None:
 
 
 def test_fatal_program_is_restarted_by_the_watchdog(supervised_node: SupervisedNode) -> None:
-    """Supervisord gives up after a few quick exits, but the cause may be temporary.
-
-    (covers fault 9)
-    """
+    """Supervisord gives up after a few quick exits, but the cause may be temporary."""
     sleeper = supervised_node.paths.home / "sleeper.sh"
     sleeper.write_text("exit 1\n")
     os.kill(supervised_node.get_process_info("failover").pid, signal.SIGKILL)

@@ -81,7 +81,7 @@ def test_ownership_is_unchanged_without_users_settings(home: Path) -> None:
 @pytest.mark.long
 @AS_ROOT
 def test_only_broker_user_can_read_ledger_and_ca_keys(home: Path) -> None:
-    """The shared group can read certificates, settings and membership (covers guarantee P3)."""
+    """The shared group can read certificates, settings and membership."""
     paths, settings = create_node_directories(home, USERS)
     apply_ownership(paths, settings)
     assert _read_file_owner_and_mode(paths.ledger) == (BROKER, 0o600)

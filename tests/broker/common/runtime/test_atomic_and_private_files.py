@@ -21,7 +21,7 @@ from broker.common.runtime.files import (
 
 
 def test_write_atomic_replaces_file_without_modifying_old_one(home: Path) -> None:
-    """A reader that has the old file open keeps seeing the old content (covers fault 12)."""
+    """A reader that has the old file open keeps seeing the old content."""
     path = home / "membership.json"
     write_atomic(path, b"old")
     with path.open("rb") as reader:
@@ -42,7 +42,7 @@ def test_failed_write_atomic_leaves_no_temp_file(home: Path) -> None:
 
 
 def test_temp_file_of_dead_process_is_removed_on_next_write(home: Path) -> None:
-    """Without cleanup, every kill during a write would leave a file behind (covers fault 12)."""
+    """Without cleanup, every kill during a write would leave a file behind."""
     with subprocess.Popen([sys.executable, "-c", ""]) as dead:
         dead.wait()
     left, under_way = home / f".crl.pem.{dead.pid:x}.0011aaff", home / f".crl.pem.{1:x}.0011aaff"
@@ -126,7 +126,7 @@ def test_passphrase_is_six_words_from_eff_long_list() -> None:
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 def test_write_atomic_fsyncs_file_then_renames_then_fsyncs_directory(home: Path) -> None:
-    """Without the directory fsync, a power failure can lose the file (covers fault 11)."""
+    """Without the directory fsync, a power failure can lose the file."""
     program = (
         "from pathlib import Path; from broker.common.runtime.files import write_atomic;"
         f" write_atomic(Path({str(home / 'f')!r}), b'x')"

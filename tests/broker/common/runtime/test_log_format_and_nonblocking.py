@@ -91,7 +91,7 @@ def test_worker_field_comes_from_supervisor_process_name(
 def test_untrusted_value_cannot_forge_log_line(
     small_log_pipe: tuple[int, int], form: str, hostile: str
 ) -> None:
-    """Newlines, escape sequences, separators and bidi controls are escaped (covers fault 25)."""
+    """Newlines, escape sequences, separators and bidi controls are escaped."""
     _set_up_logging(form, small_log_pipe[1])
 
     log(EventName.JOIN_REFUSED, host=hostile)
@@ -113,7 +113,7 @@ def test_long_value_is_truncated(small_log_pipe: tuple[int, int]) -> None:
 def test_full_pipe_does_not_block_and_next_line_counts_lost_lines(
     small_log_pipe: tuple[int, int],
 ) -> None:
-    """A stopped supervisord must not stall the CA (covers fault 8)."""
+    """A stopped supervisord must not stall the CA."""
     _set_up_logging("json", small_log_pipe[1])
 
     for _ in range(500):

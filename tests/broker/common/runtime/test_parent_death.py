@@ -23,10 +23,7 @@ child.wait()
 
 
 def test_process_dies_when_supervisor_is_killed() -> None:
-    """If children survived supervisord's SIGKILL, a restart would run every process twice.
-
-    (covers fault 7)
-    """
+    """If children survived supervisord's SIGKILL, a restart would run every process twice."""
     parent = subprocess.Popen([sys.executable, "-c", PARENT], stdout=subprocess.PIPE)
     assert parent.stdout is not None
     orphan = int(parent.stdout.readline())

@@ -183,7 +183,7 @@ def test_core_dumps_and_ptrace_are_disabled(paths: Paths, needs: str) -> None:
     """Keys are in memory, so no core dump may be written.
 
     RLIMIT_CORE does not stop a piped core pattern (see core(5)), so the process must also be
-    non-dumpable (covers guarantee P3).
+    non-dumpable.
     """
     body = (
         "import ctypes; print(resource.getrlimit(resource.RLIMIT_CORE)[0],"

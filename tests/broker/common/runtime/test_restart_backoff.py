@@ -45,10 +45,7 @@ def compute_crash_loop_delays_ms(ends: int, life_ms: int = 1500) -> list[int]:
 
 
 def test_backoff_starts_after_several_crashes_and_doubles_up_to_maximum() -> None:
-    """Supervisord does not delay restarts of a process that outlives `startsecs`.
-
-    (covers fault 9)
-    """
+    """Supervisord does not delay restarts of a process that outlives `startsecs`."""
     waits = compute_crash_loop_delays_ms(14)
     assert waits[:EXITS_BEFORE_BACKOFF] == [0] * EXITS_BEFORE_BACKOFF
     assert waits[EXITS_BEFORE_BACKOFF : EXITS_BEFORE_BACKOFF + 4] == [1000, 2000, 4000, 8000]
@@ -68,10 +65,7 @@ def test_crash_count_resets_after_stable_run() -> None:
     ids=["unseen", "killed"],
 )
 def test_killed_process_restarts_without_backoff(ending: ProcessExit | None) -> None:
-    """The broker recovers from SIGKILL within a second, however often it happens.
-
-    (covers faults 1, 10)
-    """
+    """The broker recovers from SIGKILL within a second, however often it happens."""
     before = ProcessStartRecord(NOW_MS, ends=EXITS_BEFORE_BACKOFF)
     after = compute_next_start_backoff(before, ending, Millis(NOW_MS + 100))
     assert (after.ends, after.wait_ms(Millis(NOW_MS + 100))) == (EXITS_BEFORE_BACKOFF, 0)

@@ -54,10 +54,7 @@ def _can_save_start_record_as_user(
 def test_reset_backoff_by_root_preserves_file_owner(
     shared_start_history: ProcessStartHistory,
 ) -> None:
-    """A process must still be able to update its start record after root resets it.
-
-    (covers fault 9)
-    """
+    """A process must still be able to update its start record after root resets it."""
     for directory in (
         *reversed(_get_start_records_dir(shared_start_history).parents),
         _get_start_records_dir(shared_start_history),
@@ -126,7 +123,7 @@ def test_reset_all_tolerates_directory_and_removes_stale_temp_file(
 
 
 def test_reset_backoff_tolerates_full_disk(shared_start_history: ProcessStartHistory) -> None:
-    """`certmesh up` resets the backoff before it restarts programs (covers fault 14)."""
+    """`certmesh up` resets the backoff before it restarts programs."""
     shared_start_history.save_last_start("gateway", ProcessStartRecord(1, ends=3))
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))

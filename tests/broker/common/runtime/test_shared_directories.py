@@ -49,7 +49,7 @@ def test_private_directory_function_leaves_the_mode_of_a_shared_directory_unchan
 
 @pytest.mark.parametrize("mode", [0o700, 0o755, 0o2755, 0o1777, 0o2750])
 def test_files_in_non_shared_directory_stay_private(tmp_path: Path, mode: int) -> None:
-    """An ordinary setgid directory must not make keys group-readable (covers guarantee P3)."""
+    """An ordinary setgid directory must not make keys group-readable."""
     directory = tmp_path / "place"
     directory.mkdir()
     directory.chmod(mode)
@@ -64,10 +64,7 @@ def test_files_in_non_shared_directory_stay_private(tmp_path: Path, mode: int) -
 def test_atomic_write_drops_group_access_unless_the_group_readable_variant_is_used(
     tmp_path: Path,
 ) -> None:
-    """Settings and membership files keep group access; other files become private.
-
-    (covers guarantee P3)
-    """
+    """Settings and membership files keep group access; other files become private."""
     for write, wanted in ((write_atomic_keep_group_read, 0o640), (write_atomic, 0o600)):
         path = tmp_path / write.__name__
         path.write_bytes(b"before")

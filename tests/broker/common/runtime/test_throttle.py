@@ -82,7 +82,7 @@ def test_zero_interval_disables_limit() -> None:
 
 
 def test_token_buckets_bound_number_of_keys() -> None:
-    """A single IPv6 host can use more addresses than fit in memory (covers fault 35)."""
+    """A single IPv6 host can use more addresses than fit in memory."""
     buckets = TokenBuckets(keys_max=64)
     for number in range(10_000):
         buckets.take_token_or_get_wait_ms(f"source {number}", 0, 1, 1_000)

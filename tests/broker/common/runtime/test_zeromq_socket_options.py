@@ -62,7 +62,7 @@ def test_dealer_queues_nothing_while_broker_is_down(
 def test_second_socket_cannot_take_over_identity_in_use(
     context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
 ) -> None:
-    """Authorization is tied to the identity that sent READY (covers fault 40)."""
+    """Authorization is tied to the identity that sent READY."""
     with (
         sockets.bind_request_router(context, paths.requests_socket) as router,
         _connect_dealer_socket(context, paths, b"renewal") as first,
@@ -83,7 +83,7 @@ def test_second_socket_cannot_take_over_identity_in_use(
 def test_oversized_frame_never_reaches_broker(
     context: "zmq.Context[zmq.Socket[bytes]]", paths: Paths
 ) -> None:
-    """An oversized frame closes only its own connection and is never buffered (covers fault 39)."""
+    """An oversized frame closes only its own connection and is never buffered."""
     with (
         sockets.bind_request_router(context, paths.requests_socket) as router,
         _connect_dealer_socket(context, paths, b"big") as big,

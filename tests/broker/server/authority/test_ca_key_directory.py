@@ -123,7 +123,7 @@ def test_second_of_two_concurrent_key_directory_creations_fails(
 
 
 def test_create_vault_does_not_overwrite_damaged_vault(ca_key_directory: Path) -> None:
-    """An unreadable CA key directory must never be treated as uninitialized (covers fault 18)."""
+    """An unreadable CA key directory must never be treated as uninitialized."""
     ca_key_directory.mkdir()
     (ca_key_directory / "keys.sealed").write_bytes(b"half")
     with pytest.raises(MeshExistsError):
@@ -178,7 +178,7 @@ def _crash_before_creation_step(patch: pytest.MonkeyPatch, step: int) -> None:
 def test_create_vault_fsyncs_files_before_rename_and_parent_after(
     ca_key_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A power failure is safe only with this order of fsync and rename calls (covers fault 11)."""
+    """A power failure is safe only with this order of fsync and rename calls."""
     order: list[str] = []
     fsync, rename = os.fsync, Path.rename
 
@@ -258,7 +258,7 @@ def test_certificate_from_another_mesh_is_reported_as_damage(
 
 @pytest.mark.long
 def test_bit_flip_in_sealed_keys_is_detected(ca_key_directory: Path) -> None:
-    """Corruption must not look like a wrong passphrase (covers fault 18)."""
+    """Corruption must not look like a wrong passphrase."""
     _create_test_ca_keys(ca_key_directory)
     path = ca_key_directory / "keys.sealed"
     content = path.read_bytes()
@@ -307,7 +307,7 @@ def test_unsupported_sealed_keys_version_is_reported(ca_key_directory: Path) -> 
 
 
 def test_private_keys_are_not_in_vault_files_or_repr(ca_key_directory: Path) -> None:
-    """Private keys are stored only in encrypted form (covers guarantee P3)."""
+    """Private keys are stored only in encrypted form."""
     _create_test_ca_keys(ca_key_directory)
     written = b"".join(path.read_bytes() for path in ca_key_directory.iterdir())
     for key in (authority().root_key, authority().issuing_key):

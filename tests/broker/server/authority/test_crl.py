@@ -54,7 +54,7 @@ def three_node_mesh(make_mesh: MakeMesh) -> InProcessMesh:
 
 
 def test_member_serves_fetched_crl_while_primary_is_down(three_node_mesh: InProcessMesh) -> None:
-    """The CRL also survives a restart of the member (covers fault 59)."""
+    """The CRL also survives a restart of the member."""
     assert get_ca_certificates_and_crls(three_node_mesh, "birch").crl == b""
     revoke_member(three_node_mesh, "cedar")
     assert copy_crls(three_node_mesh, "birch").changed
@@ -174,10 +174,7 @@ def test_crl_is_not_future_dated_after_clock_is_set_back(three_node_mesh: InProc
 def test_future_dated_crl_is_replaced_after_clock_is_corrected(
     three_node_mesh: InProcessMesh,
 ) -> None:
-    """Services that check CRLs reject every client until a future-dated CRL becomes valid.
-
-    (covers guarantee P13)
-    """
+    """Services that check CRLs reject every client until a future-dated CRL becomes valid."""
     three_node_mesh.clock.jump_s = 20 * 3_600
     revoke_member(three_node_mesh, "cedar")
     assert get_ca_certificates_and_crls(three_node_mesh, "atlas").this_update
@@ -188,10 +185,7 @@ def test_future_dated_crl_is_replaced_after_clock_is_corrected(
 
 
 def test_no_crl_is_signed_while_clock_is_far_in_future(three_node_mesh: InProcessMesh) -> None:
-    """Revoked certificates would look expired and be dropped from the CRL.
-
-    (covers guarantee P13)
-    """
+    """Revoked certificates would look expired and be dropped from the CRL."""
     revoke_member(three_node_mesh, "cedar")
     three_node_mesh.run(2_000)
     named = get_ca_certificates_and_crls(three_node_mesh, "atlas").crl

@@ -254,7 +254,7 @@ def test_systemd_slot_unlocks_ca_from_credentials_directory(
 def test_systemd_slot_unlocks_ca_when_credential_file_is_corrupt(
     broker: InProcessBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each unlock method is tried even if an earlier one fails (covers fault 57)."""
+    """Each unlock method is tried even if an earlier one fails."""
     added = send_key_slot_request(broker, make_add_key_slot_request("systemd"))
     (tmp_path / SYSTEMD_CREDENTIAL_NAME).write_bytes(Path(added.secret_path).read_bytes())
     (tmp_path / SYSTEMD_CREDENTIAL_NAME).chmod(0o400)
@@ -271,7 +271,7 @@ def test_systemd_slot_unlocks_ca_when_credential_file_is_corrupt(
 def test_credential_file_accessible_to_others_is_not_used(
     broker: InProcessBroker, mode: int
 ) -> None:
-    """Another user could have read or replaced the credential file (covers fault 57)."""
+    """Another user could have read or replaced the credential file."""
     broker.paths.ca_unlock_secret_file.chmod(mode)
     broker.crash()
     assert get_ca_lock_state(broker) == "locked"
@@ -288,10 +288,7 @@ def test_credential_file_owned_by_another_user_is_not_used(broker: InProcessBrok
 
 
 def test_missing_credential_file_leaves_ca_locked(broker: InProcessBroker) -> None:
-    """There is no fallback to a key derived from the machine ID or other public data.
-
-    (covers fault 57)
-    """
+    """There is no fallback to a key derived from the machine ID or other public data."""
     broker.paths.ca_unlock_secret_file.unlink()
     broker.crash()
     assert get_ca_lock_state(broker) == "locked"

@@ -257,7 +257,7 @@ def test_operator_required_policy_rejects_request_without_operator(broker: InPro
 
 
 def test_gateway_and_workers_cannot_set_policy(broker: InProcessBroker) -> None:
-    """The access rules restrict `SetPolicy` to the console (covers fault 41, guarantee P4)."""
+    """The access rules restrict `SetPolicy` to the console."""
     for service in (Service.GATEWAY, Service.RENEWAL, Service.APPROVAL):
         with pytest.raises(ForbiddenError):
             broker.ask(service, SetPolicy(PolicyPatch(wildcards=True), "eve"), PolicyView)

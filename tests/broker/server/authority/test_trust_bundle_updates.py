@@ -116,7 +116,7 @@ def test_member_installs_bundle_from_pinned_ca_and_keeps_it_after_restart(
 
 
 def test_older_bundle_is_rejected(broker: InProcessBroker, member_broker: InProcessBroker) -> None:
-    """A replayed bundle must not undo a revocation (covers fault 36, guarantee P7)."""
+    """A replayed bundle must not undo a revocation."""
     old = fetch_trust_bundle(broker)
     enroll_host_by_invite(broker, "pi")
     broker.ask(Service.CONSOLE, RevokeMember("pi", "lost", "root"), RevocationAnswer)
@@ -143,10 +143,7 @@ def test_different_bundle_with_same_sequence_is_rejected(
 def test_bundle_signed_by_foreign_ca_is_rejected(
     broker: InProcessBroker, member_broker: InProcessBroker, home: Path
 ) -> None:
-    """A bundle is verified against the pinned root, not the certificate it embeds.
-
-    (covers fault 37)
-    """
+    """A bundle is verified against the pinned root, not the certificate it embeds."""
     (home / "c").mkdir()
     foreign = InProcessBroker.create_with_new_mesh(home / "c")
     issuer = foreign.subsystems.authority.keys.issuer

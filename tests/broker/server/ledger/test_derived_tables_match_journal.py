@@ -159,10 +159,7 @@ def timestamp_for_sequence(sequence: int) -> UnixSeconds:
 
 
 def test_corrupt_derived_table_is_detected_although_the_hash_chain_verifies(home: Path) -> None:
-    """The hash chain covers only the journal, so tables are checked by replaying it.
-
-    (covers fault 18)
-    """
+    """The hash chain covers only the journal, so tables are checked by replaying it."""
     ledger = open_test_ledger(home)
     write(
         ledger,

@@ -66,10 +66,7 @@ def test_mesh_row_reads_back_and_enrollment_opens_and_closes(home: Path) -> None
 
 
 def test_used_invite_keeps_its_first_redeemer(home: Path) -> None:
-    """A used invite stays bound to its first member despite a second use or a later revocation.
-
-    (covers fault 43, guarantee P6)
-    """
+    """A used invite stays bound to its first member despite a second use or a later revocation."""
     ledger = open_test_ledger(home)
     write(ledger, make_invite_created_record("b1"))
     assert _get_invite_row(ledger) == InviteRow(
@@ -130,7 +127,7 @@ def test_approval_keeps_all_request_fields_across_reopen(home: Path) -> None:
 
 
 def test_first_approval_decision_wins(home: Path) -> None:
-    """Later decisions by other operators are ignored (covers fault 47)."""
+    """Later decisions by other operators are ignored."""
     ledger = open_test_ledger(home)
     write(
         ledger,
@@ -212,7 +209,7 @@ def test_only_pending_approvals_expire(home: Path) -> None:
 
 
 def test_used_totp_step_stays_used_across_reopen(home: Path) -> None:
-    """A code cannot be replayed after a restart (covers fault 20)."""
+    """A code cannot be replayed after a restart."""
     ledger = open_test_ledger(home)
     assert not ledger.is_totp_step_used(7)
     write(ledger, facts.TOTPStepUsed(7))

@@ -71,7 +71,7 @@ def test_reopened_ledger_has_the_same_journal_head_and_incarnation_id(home: Path
 @pytest.mark.parametrize("row", [1, 3, 5])
 @pytest.mark.parametrize("column", ["payload", "hash", "previous_hash"])
 def test_flipped_byte_is_detected_in_its_row(home: Path, row: int, column: str) -> None:
-    """SQLite's own integrity check does not detect a flipped byte (covers fault 18)."""
+    """SQLite's own integrity check does not detect a flipped byte."""
     _create_ledger_with_five_entries(home)
     tamper_with_ledger_file(
         home,

@@ -36,10 +36,7 @@ def _get_sqlite_backend(ledger: Ledger) -> SQLiteBackend:
 
 
 def test_read_after_io_error_reopens_connection(home: Path) -> None:
-    """Every write starts with a read, so reads must be able to trigger the reopen.
-
-    (covers guarantee P12)
-    """
+    """Every write starts with a read, so reads must be able to trigger the reopen."""
     ledger = open_test_ledger(home)
     write(ledger, mesh_created(), member_joined("web1", "a1"), certificate_issued("a1", "01"))
     ledger._connection.close()

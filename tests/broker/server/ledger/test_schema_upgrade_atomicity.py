@@ -37,7 +37,7 @@ SCHEMA_DIGEST = "40a7b26b366a5bf4"
 def test_ledger_of_every_older_version_is_upgraded(home: Path, version: int) -> None:
     """An upgrade keeps the journal and rebuilds the tables derived from it.
 
-    The test ledgers are dumps from the old releases (covers fault 54).
+    The test ledgers are dumps from the old releases.
     """
     path = create_ledger_with_old_schema(home, version)
     before = read_table_rows(path, *PRESERVED_TABLES)
@@ -106,7 +106,7 @@ def test_new_backup_is_kept_even_if_clock_is_in_the_past(home: Path) -> None:
 
 
 def test_upgrade_is_not_started_without_space_for_backup(home: Path) -> None:
-    """An upgrade must always be reversible (covers fault 14, guarantee P12)."""
+    """An upgrade must always be reversible."""
     path = create_ledger_with_old_schema(home, 3)
     before = read_table_rows(path)
     with (
@@ -129,10 +129,7 @@ def test_upgrade_is_not_started_without_space_for_backup(home: Path) -> None:
 def test_disk_full_during_upgrade_leaves_old_ledger_intact(
     home: Path, monkeypatch: pytest.MonkeyPatch, more_pages: int
 ) -> None:
-    """An upgrade that failed on a full disk succeeds once there is space.
-
-    (covers fault 14, guarantee P12)
-    """
+    """An upgrade that failed on a full disk succeeds once there is space."""
     path = create_ledger_with_old_schema(home, 1)
     before = read_table_rows(path, *PRESERVED_TABLES)
     with monkeypatch.context() as patch:
@@ -150,10 +147,7 @@ def test_disk_full_during_upgrade_leaves_old_ledger_intact(
 
 @pytest.mark.long
 def test_upgrade_killed_at_any_statement_leaves_old_or_new_version(home: Path) -> None:
-    """A killed upgrade leaves no partial schema, and the next start completes it.
-
-    (covers fault 12, guarantee P1)
-    """
+    """A killed upgrade leaves no partial schema, and the next start completes it."""
     rng = Random(6)
     statements = _count_upgrade_statements(home / "counted")
     seen = set()

@@ -115,7 +115,7 @@ def test_missing_directory_raises_storage_error(home: Path) -> None:
 
 
 def test_truncated_file_is_reported_as_damaged(home: Path) -> None:
-    """Simulates a write whose second half never reached the disk (covers fault 12)."""
+    """Simulates a write whose second half never reached the disk."""
     path = _create_filled_ledger(home)
     path.write_bytes(path.read_bytes()[: path.stat().st_size // 2])
     with pytest.raises(LedgerDamagedError):
@@ -124,7 +124,7 @@ def test_truncated_file_is_reported_as_damaged(home: Path) -> None:
 
 @pytest.mark.parametrize("page", [0, 1, 3, 7, 12])
 def test_overwritten_page_is_reported_as_damaged(home: Path, page: int) -> None:
-    """Corruption is detected in any of the pages (covers fault 18)."""
+    """Corruption is detected in any of the pages."""
     path = _create_filled_ledger(home)
     content = bytearray(path.read_bytes())
     content[page * PAGE_BYTES : (page + 1) * PAGE_BYTES] = b"\xa5" * PAGE_BYTES
@@ -175,7 +175,7 @@ def _count_open_descriptors(home: Path) -> int:
 
 
 def test_ledger_from_newer_release_is_rejected_and_left_unchanged(home: Path) -> None:
-    """After a downgrade, the unknown tables must not be touched (covers fault 54)."""
+    """After a downgrade, the unknown tables must not be touched."""
     path = _create_filled_ledger(home)
     connection = sqlite3.connect(path)
     connection.execute("PRAGMA user_version = 99")

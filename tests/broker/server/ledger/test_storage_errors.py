@@ -102,7 +102,7 @@ def test_failed_transaction_rejects_writes_until_rolled_back(home: Path) -> None
 
 
 def test_reads_succeed_while_disk_is_full(home: Path) -> None:
-    """Revocation checks must not depend on free disk space (covers fault 14, guarantee P12)."""
+    """Revocation checks must not depend on free disk space."""
     ledger = _open_seeded_ledger(home)
     _forbid_database_growth(ledger)
     ledger.begin()
@@ -115,10 +115,7 @@ def test_reads_succeed_while_disk_is_full(home: Path) -> None:
 
 
 def test_commit_error_rolls_back_and_reconnects_before_next_write(home: Path) -> None:
-    """A SQLite connection cannot be trusted after a failed write or fsync.
-
-    (covers fault 13, guarantee P12)
-    """
+    """A SQLite connection cannot be trusted after a failed write or fsync."""
     ledger = _open_seeded_ledger(home)
     head, before = ledger.head, ledger._connection
     ledger.begin()
@@ -139,7 +136,7 @@ def test_commit_error_rolls_back_and_reconnects_before_next_write(home: Path) ->
 
 
 def test_begin_fails_while_disk_errors_persist(home: Path) -> None:
-    """No write may succeed until a new database connection has been opened (covers fault 13)."""
+    """No write may succeed until a new database connection has been opened."""
     ledger = _open_seeded_ledger(home)
     ledger.begin()
     ledger.append(certificate_renewed("a1", "02", "01"), actor="test", now=NOW)
@@ -240,10 +237,7 @@ print("survived")
 
 @pytest.mark.long
 def test_writes_fail_on_full_tmpfs_and_resume_when_space_is_freed(home: Path) -> None:
-    """Uses real ENOSPC errors from a tmpfs in a private mount namespace.
-
-    (covers fault 14, guarantee P12)
-    """
+    """Uses real ENOSPC errors from a tmpfs in a private mount namespace."""
     mounted = f'mount -t tmpfs -o size=1m none {home} && exec "$@"'
     isolated = ("unshare", "--user", "--map-root-user", "--mount", "sh", "-c", mounted, "sh")
     if (

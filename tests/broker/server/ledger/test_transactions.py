@@ -61,10 +61,7 @@ def test_rollback_restores_the_journal_head_term_and_derived_tables(home: Path) 
 
 
 def test_stored_reply_survives_reopen_but_not_rollback(home: Path) -> None:
-    """A retry gets the first reply only if that reply's effects are durable.
-
-    (covers guarantee P2)
-    """
+    """A retry gets the first reply only if that reply's effects are durable."""
     ledger = open_test_ledger(home)
     ledger.begin()
     ledger.store_reply(REQUEST, b"never sent", NOW)
@@ -221,10 +218,7 @@ while True:
 @pytest.mark.faults
 @pytest.mark.parametrize("moment", ["before", "any"])
 def test_kill_during_transaction_loses_no_acknowledged_write(home: Path, moment: str) -> None:
-    """SIGKILL arrives with a transaction open, or at an arbitrary moment.
-
-    (covers fault 2, guarantee P1)
-    """
+    """SIGKILL arrives with a transaction open, or at an arbitrary moment."""
     with subprocess.Popen(
         (sys.executable, "-c", _COMMIT_UNTIL_KILLED_SCRIPT, str(home), moment),
         stdin=subprocess.PIPE,

@@ -50,10 +50,7 @@ def start_restore(home: Path, lost: tuple[Path, Path]) -> "subprocess.Popen[str]
 def test_concurrent_restores_produce_one_complete_node(
     home: Path, backup_and_kit: tuple[Path, Path]
 ) -> None:
-    """The losing restore reports an error and removes none of the winner's files.
-
-    (covers fault 52, guarantee P16)
-    """
+    """The losing restore reports an error and removes none of the winner's files."""
     for number in range(ROUNDS):
         directory = home / str(number)
         both = [start_restore(directory, backup_and_kit) for _ in range(2)]
@@ -73,7 +70,7 @@ def test_concurrent_restores_produce_one_complete_node(
 def test_restore_blocked_by_broker_lock_keeps_settings_file(
     home: Path, backup_and_kit: tuple[Path, Path]
 ) -> None:
-    """The other restore may be using the settings file that this one wrote (covers fault 52)."""
+    """The other restore may be using the settings file that this one wrote."""
     with hold_broker_lock(home / "broker.lock"):
         refused = start_restore(home, backup_and_kit)
         output, _ = refused.communicate(timeout=120)

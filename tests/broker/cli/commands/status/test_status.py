@@ -234,7 +234,7 @@ def test_status_does_not_duplicate_broker_warnings(
 
 
 def test_status_with_warnings_exits_3(console: FakeConsole, certmesh: Certmesh) -> None:
-    """Monitoring can tell a degraded node from a stopped one (covers guarantee P15)."""
+    """Monitoring can tell a degraded node from a stopped one."""
     console.answer(*STATUS, status(warnings=("nas serves an old certificate",)))
     result = certmesh("status", "-v")
     assert result.status == Exit.ATTENTION
@@ -244,7 +244,7 @@ def test_status_with_warnings_exits_3(console: FakeConsole, certmesh: Certmesh) 
 def test_status_with_locked_ca_exits_3_and_suggests_unlock(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    """The exit code is not 5, because `status` does not need the CA key (covers guarantee P15)."""
+    """The exit code is not 5, because `status` does not need the CA key."""
     console.answer(*STATUS, status(node=node(ca="locked")))
     result = certmesh("status", "-v")
     assert result.status == Exit.ATTENTION
@@ -287,7 +287,7 @@ def test_status_on_running_node_without_mesh_exits_6(
 def test_status_on_stopped_node_exits_4_and_suggests_up_command(
     member_home: Paths, certmesh: Certmesh
 ) -> None:
-    """The suggested `certmesh up` command includes `--home` (covers guarantee P15)."""
+    """The suggested `certmesh up` command includes `--home`."""
     result = certmesh("status", "-v")
     assert result.status == Exit.UNREACHABLE
     assert f"certmesh --home {member_home.home} up" in result.err
@@ -305,7 +305,7 @@ def test_status_without_membership_exits_6(paths: Paths, certmesh: Certmesh) -> 
 
 
 def test_unknown_settings_key_exits_78(paths: Paths, certmesh: Certmesh) -> None:
-    """The error names the section and the key (covers guarantee P15)."""
+    """The error names the section and the key."""
     paths.settings.write_text('[listen]\nenrol = "127.0.0.1:1"\n')
     result = certmesh("status", "--json")
     assert result.status == Exit.SETTINGS
@@ -368,7 +368,7 @@ def test_piped_output_is_not_truncated_or_colored(console: FakeConsole, certmesh
 def test_ps_shows_worker_state_restarts_and_last_error(
     console: FakeConsole, certmesh: Certmesh
 ) -> None:
-    """The table includes the last exit reason and the next scheduled run (covers guarantee P11)."""
+    """The table includes the last exit reason and the next scheduled run."""
     renewal = WorkerView(
         instance="renewal-0",
         service="renewal",

@@ -84,10 +84,7 @@ def test_partial_audit_export_verifies_from_its_first_entry(broker: InProcessBro
 def test_verify_export_identifies_modified_row(
     change: dict[str, object], expected: str, broker: InProcessBroker
 ) -> None:
-    """Verification finds an edited audit entry, even if only its unhashed `fields` changed.
-
-    (covers fault 60)
-    """
+    """Verification finds an edited audit entry, even if only its unhashed `fields` changed."""
     lines = export_audit_entries(broker)
     lines[4] = msgspec.structs.replace(lines[4], **change)
     verdict = verify_audit_export(lines)
@@ -134,7 +131,7 @@ def test_audit_page_omits_raw_payload_by_default(broker: InProcessBroker) -> Non
 
 
 def test_audit_verify_reports_first_tampered_row(broker: InProcessBroker) -> None:
-    """The chain is recomputed from the database file, not from memory (covers fault 60)."""
+    """The chain is recomputed from the database file, not from memory."""
     assert wait_for_deferred_reply(broker, VerifyAudit(), AuditVerificationResult).first_bad is None
     broker.ledger._connection.execute("DROP TRIGGER journal_is_append_only")
     broker.ledger._connection.execute("UPDATE journal SET actor = 'nobody' WHERE sequence = 4")
@@ -175,7 +172,7 @@ def test_newline_in_free_text_cannot_forge_audit_line(broker: InProcessBroker) -
 
 
 def test_change_is_rolled_back_if_audit_row_cannot_be_written(broker: InProcessBroker) -> None:
-    """The request fails with a storage error and has no effect (covers fault 60)."""
+    """The request fails with a storage error and has no effect."""
     before = broker.ledger.head
     broker.ledger._connection.execute("PRAGMA query_only = ON")
     with pytest.raises(StorageError):

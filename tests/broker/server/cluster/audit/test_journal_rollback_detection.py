@@ -44,8 +44,6 @@ def test_journal_rollback_is_detected_by_members(make_mesh: MakeMesh) -> None:
     """Members detect that the primary's journal was replaced with an older copy.
 
     The old copy has a valid hash chain, so the primary cannot detect the rollback by itself.
-
-    (covers fault 53, guarantee P16)
     """
     mesh = make_mesh("birch", "cedar")
     mesh.run(2_000)

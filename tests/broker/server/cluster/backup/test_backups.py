@@ -128,7 +128,7 @@ def test_backup_is_unsigned_while_ca_is_locked_and_backup_list_flags_it(home: Pa
 
 @pytest.mark.parametrize("part", ["chunks", "header", "signature", "magic", "end"])
 def test_modified_backup_is_detected_without_recovery_kit(home: Path, part: str) -> None:
-    """Verifying a backup must not require the recovery secret (covers fault 50)."""
+    """Verifying a backup must not require the recovery secret."""
     broker = InProcessBroker.create_with_new_mesh(home)
     file = take_backup(broker)
     data, signed = bytearray(file.read_bytes()), read_signed_header(file)
@@ -295,7 +295,7 @@ def test_backup_of_truncated_ledger_fails_and_leaves_no_files(home: Path) -> Non
 
 
 def test_concurrent_backup_is_rejected_as_busy(home: Path) -> None:
-    """A second backup would only double the load (covers fault 52)."""
+    """A second backup would only double the load."""
     broker = InProcessBroker.create_with_new_mesh(home)
     broker.subsystems.backups.progress.running = True
     with pytest.raises(BusyError):

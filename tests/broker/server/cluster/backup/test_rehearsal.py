@@ -49,10 +49,7 @@ def test_rehearsal_lists_the_hosts_and_warns_of_none(spare):
 
 
 def test_rehearsal_refuses_to_act_as_the_ca(spare):
-    """It neither takes the role nor serves a worker that would reach a host.
-
-    (covers guarantee P4)
-    """
+    """It neither takes the role nor serves a worker that would reach a host."""
     for service, request in (
         (Service.CONSOLE, PromoteNode("ann", force=True)),
         (Service.CONSOLE, TakeBackup("ann")),

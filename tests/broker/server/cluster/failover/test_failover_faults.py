@@ -158,8 +158,6 @@ def test_trust_bundle_change_event_survives_a_failed_commit(
     """A `BundleChanged` event is published even if the disk is full.
 
     Otherwise the member would keep its old trust bundle for minutes.
-
-    (covers fault 14, guarantee P12)
     """
     mesh = make_mesh("birch", "cedar")
     atlas, cedar = mesh["atlas"], mesh["cedar"]
@@ -194,10 +192,7 @@ def build_heartbeat_request(mesh: InProcessMesh, host: str) -> RecordHeartbeat:
 def test_former_primary_rejects_the_result_of_approval_work_it_assigned_as_primary(
     make_mesh: MakeMesh,
 ) -> None:
-    """A local write would make its journal diverge from the new primary's journal.
-
-    (covers guarantee P4)
-    """
+    """A local write would make its journal diverge from the new primary's journal."""
     mesh = make_mesh("birch", "cedar", enrollment={})
     mesh.nominate_standby("birch")
     mesh.run(2_000)
@@ -266,10 +261,7 @@ def test_nominated_standby_that_crashes_after_reporting_ready_still_becomes_stan
 
 
 def test_one_member_with_wrong_clock_does_not_block_takeover(mesh: InProcessMesh) -> None:
-    """A single member's time is not evidence that this node's clock is wrong.
-
-    (covers guarantee P8)
-    """
+    """A single member's time is not evidence that this node's clock is wrong."""
     for _ in range(5):
         beat = msgspec.structs.replace(
             build_heartbeat_request(mesh, "cedar"), clock=wall_clock_s() + 600
@@ -396,7 +388,7 @@ def test_crl_number_increases_across_takeover(mesh: InProcessMesh) -> None:
 
 
 def test_unsigned_heartbeat_reply_cannot_change_primary_or_term(mesh: InProcessMesh) -> None:
-    """A dishonest standby must not be able to redirect members (covers guarantee P8)."""
+    """A dishonest standby must not be able to redirect members."""
     cedar = mesh["cedar"]
     birch_endpoint = mesh["atlas"].broker.subsystems.node.get_other_key_holder_endpoints()["birch"]
     answer = HeartbeatAnswer(
@@ -420,10 +412,7 @@ def test_unsigned_heartbeat_reply_cannot_change_primary_or_term(mesh: InProcessM
 def test_primary_rejects_write_that_arrives_before_first_tick_after_pause(
     mesh: InProcessMesh,
 ) -> None:
-    """After a pause, the primary must first check that it has not been replaced.
-
-    (covers fault 21, guarantee P4)
-    """
+    """After a pause, the primary must first check that it has not been replaced."""
     mesh.clock.advance(4_000)
     with pytest.raises(NotPrimaryError, match="was paused"):
         mesh["atlas"].ask(Service.CONSOLE, RevokeMember("cedar", "lost", "ann"), RevocationAnswer)
@@ -499,10 +488,7 @@ def test_primary_that_lost_journal_entries_starts_a_new_term_and_recovers_them(
 def test_standby_is_not_promotable_when_most_members_disagree_with_its_clock(
     make_mesh: MakeMesh,
 ) -> None:
-    """A wrong clock would give certificates wrong validity periods.
-
-    (covers fault 19, guarantee P13)
-    """
+    """A wrong clock would give certificates wrong validity periods."""
     mesh = make_mesh("birch", "cedar", "dune", "elm")
     mesh.nominate_standby("birch")
     for host in ("cedar", "dune", "elm"):

@@ -45,10 +45,7 @@ def _append_raw_journal_entry(mesh: InProcessMesh, fields: dict[str, Any], *, kn
 
 
 def test_standby_replicates_unknown_field_byte_for_byte(mesh: InProcessMesh) -> None:
-    """The hash covers the field, so dropping it would make the journals diverge.
-
-    (covers fault 55)
-    """
+    """The hash covers the field, so dropping it would make the journals diverge."""
     mesh.run(1_000)
     fields = msgspec.msgpack.decode(encode_journal_record(EnrollmentClosed()))
     payload = _append_raw_journal_entry(mesh, {**fields, "because": "of the weather"}, known=True)
@@ -63,7 +60,7 @@ def test_standby_replicates_unknown_field_byte_for_byte(mesh: InProcessMesh) -> 
 def test_standby_rejects_an_unknown_record_kind_with_upgrade_hint_and_keeps_running(
     mesh: InProcessMesh,
 ) -> None:
-    """A journal entry that cannot be applied must not be skipped silently (covers fault 55)."""
+    """A journal entry that cannot be applied must not be skipped silently."""
     mesh.run(1_000)
     birch = mesh["birch"]
     before = birch.broker.ledger.head

@@ -123,10 +123,7 @@ def test_backup_and_recovery_kit_are_enough_to_restore_the_mesh_on_a_new_machine
 
 @pytest.mark.long
 def test_audit_log_continues_after_restore_and_records_it(make_mesh: MakeMesh) -> None:
-    """The journal records the cause of the new term and how many members were polled.
-
-    (covers guarantee P16)
-    """
+    """The journal records the cause of the new term and how many members were polled."""
     mesh = make_mesh("cedar", "dill")
     mesh.run(2_000)
     file = take_backup(mesh["atlas"].broker)
@@ -150,10 +147,7 @@ def test_audit_log_continues_after_restore_and_records_it(make_mesh: MakeMesh) -
 
 @pytest.mark.long
 def test_member_revoked_after_backup_stays_revoked(make_mesh: MakeMesh) -> None:
-    """The restored primary learns of the revocation from the other members.
-
-    (covers guarantee P5, guarantee P16)
-    """
+    """The restored primary learns of the revocation from the other members."""
     mesh = make_mesh("cedar", "dill")
     file = take_backup(mesh["atlas"].broker)
     revoke_member_and_propagate(mesh, "dill")
@@ -275,10 +269,7 @@ def test_restore_into_existing_mesh_fails_and_changes_nothing(make_mesh: MakeMes
 
 @pytest.mark.long
 def test_restored_primary_does_not_serve_before_polling_members(make_mesh: MakeMesh) -> None:
-    """Serving earlier could renew members revoked since the backup.
-
-    (covers fault 53, guarantee P4, guarantee P16)
-    """
+    """Serving earlier could renew members revoked since the backup."""
     mesh = make_mesh("cedar")
     file = take_backup(mesh["atlas"].broker)
     revoke_member_and_propagate(mesh, "cedar")
@@ -364,10 +355,7 @@ def test_restore_warning_after_restart_names_only_members_that_never_answered(
 
 @pytest.mark.long
 def test_members_follow_restored_primary_into_new_term(make_mesh: MakeMesh) -> None:
-    """A restored primary starts a new term, which outranks the lost entries that members saw.
-
-    (covers fault 53, guarantee P7)
-    """
+    """A restored primary starts a new term, which outranks the lost entries that members saw."""
     mesh = make_mesh("cedar", "dill")
     file = take_backup(mesh["atlas"].broker)
     revoke_member_and_propagate(mesh, "dill")
@@ -525,10 +513,7 @@ def test_unsigned_backup_is_restored_only_with_explicit_option(make_mesh: MakeMe
 
 
 def test_backup_with_forged_header_is_rejected(make_mesh: MakeMesh) -> None:
-    """An old backup and the public key must not let an attacker swap the journal.
-
-    (covers fault 50)
-    """
+    """An old backup and the public key must not let an attacker swap the journal."""
     mesh = make_mesh()
     broker = mesh["atlas"].broker
     file = take_backup(broker)
@@ -545,7 +530,7 @@ def test_backup_with_forged_header_is_rejected(make_mesh: MakeMesh) -> None:
 
 @pytest.mark.long
 def test_bit_flips_in_backup_are_rejected_before_anything_is_written(home: Path) -> None:
-    """The backup is authenticated before it is parsed (covers fault 50)."""
+    """The backup is authenticated before it is parsed."""
     broker = InProcessBroker.create_with_new_mesh(home)
     file = take_backup(broker)
     data = file.read_bytes()
@@ -576,10 +561,7 @@ def test_restored_standby_serves_only_after_forced_promote(mesh: InProcessMesh) 
 
 @pytest.mark.long
 def test_each_restored_copy_of_a_ledger_gets_its_own_incarnation_id(make_mesh: MakeMesh) -> None:
-    """A split-brain merge uses this ID to tell which copy wrote a journal entry.
-
-    (covers fault 53, guarantee P16)
-    """
+    """A split-brain merge uses this ID to tell which copy wrote a journal entry."""
     broker = make_mesh()["atlas"].broker
     file = take_backup(broker)
     names = {broker.ledger.incarnation}

@@ -36,10 +36,7 @@ def get_standby_list_entry(node: InProcessNode, host: str = "birch") -> StandbyL
 
 @pytest.mark.smoke
 def test_standby_that_blocks_inbound_connections_is_unreachable(mesh: InProcessMesh) -> None:
-    """The standby can connect out, but no member could reach it after a takeover.
-
-    (covers guarantee P9)
-    """
+    """The standby can connect out, but no member could reach it after a takeover."""
     mesh.run(DETECTION_MS)
     assert get_standby_list_entry(mesh["atlas"]).state == "ready"
     mesh.block_inbound_connections("birch")

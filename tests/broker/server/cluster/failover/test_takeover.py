@@ -72,7 +72,7 @@ pytestmark = pytest.mark.long
 
 @pytest.mark.smoke
 def test_standby_takes_over_from_dead_primary(mesh: InProcessMesh) -> None:
-    """The standby starts a new term, and members follow it immediately (covers guarantee P9)."""
+    """The standby starts a new term, and members follow it immediately."""
     stop_primary_and_await_failover(mesh)
     assert mesh["birch"].broker.ledger.term == 2
     mesh.run(2_000)
@@ -104,7 +104,7 @@ def test_heartbeat_relayed_by_member_prevents_takeover(mesh: InProcessMesh) -> N
 
 
 def test_isolated_standby_does_not_take_over(mesh: InProcessMesh) -> None:
-    """A standby that hears no other node assumes that it is the one cut off (covers fault 27)."""
+    """A standby that hears no other node assumes that it is the one cut off."""
     for other in ("atlas", "cedar"):
         mesh.partition("birch", other)
     mesh.run(30_000)
@@ -118,8 +118,7 @@ def test_standby_counts_a_member_with_an_unreplicated_certificate_as_a_reachable
 ) -> None:
     """A standby is not isolated if it hears a member with an unknown certificate from this CA.
 
-    The member cannot renew, because the journal entry for its last renewal is missing (covers
-    fault 27, guarantee P9).
+    The member cannot renew, because the journal entry for its last renewal is missing.
     """
     cedar, birch = mesh["cedar"], mesh["birch"]
     renew_without_replication(mesh, "cedar")
@@ -212,8 +211,6 @@ def test_standby_does_not_count_a_revoked_member_as_a_reachable_peer(
     """A revoked member's messages do not enable a takeover, even if its serial is not listed.
 
     The revocation may not list the serial of the member's latest certificate.
-
-    (covers fault 27)
     """
     renew_without_replication(mesh, "cedar")
     mesh["atlas"].ask(Service.CONSOLE, RevokeMember("cedar", "stolen", "ann"), RevocationAnswer)
@@ -294,10 +291,7 @@ def test_mdns_announcement_omits_dns_names_in_node_addresses(make_mesh: MakeMesh
 def test_spoofed_mdns_record_neither_demotes_primary_nor_blocks_takeover(
     mesh: InProcessMesh,
 ) -> None:
-    """Records from mDNS are unauthenticated and never change roles.
-
-    (covers fault 23, guarantee P8)
-    """
+    """Records from mDNS are unauthenticated and never change roles."""
     pin = mesh["atlas"].broker.creation.pin
     spoof = DiscoveredMDNSService("certmesh-ca-aaa", ("127.0.0.66",), 7642, "primary", pin, "99")
     for host in ("atlas", "birch"):
@@ -390,10 +384,7 @@ def test_former_primary_does_not_ask_itself_to_hand_over(make_mesh: MakeMesh) ->
 
 
 def test_isolated_primary_rejects_invites_but_can_revoke(mesh: InProcessMesh) -> None:
-    """The primary may have been replaced, so it accepts only writes that are safe in a split brain.
-
-    (covers fault 26)
-    """
+    """The primary may have been replaced, so it accepts only writes safe in a split brain."""
     for other in ("birch", "cedar"):
         mesh.partition("atlas", other)
     mesh.run(8_000)
@@ -405,7 +396,7 @@ def test_isolated_primary_rejects_invites_but_can_revoke(mesh: InProcessMesh) ->
 
 
 def test_invite_created_before_failover_is_rejected(mesh: InProcessMesh) -> None:
-    """The former primary may still accept the invite across a partition (covers fault 43)."""
+    """The former primary may still accept the invite across a partition."""
     digest = hashlib.sha256(b"old").hexdigest()
     atlas = mesh["atlas"]
     atlas.ask(Service.CONSOLE, CreateInvite(digest, "elm", (), 3600, "ann"), InviteView)
@@ -417,7 +408,7 @@ def test_invite_created_before_failover_is_rejected(mesh: InProcessMesh) -> None
 
 
 def test_member_rejects_bundle_older_than_one_it_has_seen(mesh: InProcessMesh) -> None:
-    """An old signed bundle cannot be replayed (covers fault 36, guarantee P7)."""
+    """An old signed bundle cannot be replayed."""
     cedar = mesh["cedar"].broker
     old = cedar.subsystems.node.mesh_view.bundle_bytes
     stop_primary_and_await_failover(mesh)

@@ -73,7 +73,7 @@ def _pick_offsets_to_corrupt(content: bytes, rng: Random, count: int) -> list[in
 
 @pytest.mark.long
 def test_bit_flip_in_ledger_never_changes_roster(broker: InProcessBroker, home: Path) -> None:
-    """The ledger is either rejected or opens with the same journal and roster (covers fault 18)."""
+    """The ledger is either rejected or opens with the same journal and roster."""
     rng = Random(SEED)
     content = _create_sample_ledger(home).read_bytes()
     intact = Ledger.open(home / "ledger.db", node="atlas")
@@ -115,10 +115,7 @@ def _remove_ledger_and_markers(broker: InProcessBroker) -> None:
 def test_bit_flip_in_ca_files_never_yields_different_issuer(
     broker: InProcessBroker, home: Path, name: str
 ) -> None:
-    """Opening damaged CA files fails with a clear error or returns the same CA.
-
-    (covers fault 18, guarantee P4)
-    """
+    """Opening damaged CA files fails with a clear error or returns the same CA."""
     rng = Random(SEED)
     intact = _load_issuer_from_vault(broker.paths.authority)
     for offset in rng.sample(range((broker.paths.authority / name).stat().st_size), FILE_FLIPS):
@@ -143,7 +140,7 @@ def _load_issuer_from_vault(directory: Path) -> Issuer:
 def test_bit_flip_in_membership_file_is_detected_or_harmless(
     broker: InProcessBroker,
 ) -> None:
-    """A node must never start with a different identity (covers fault 18)."""
+    """A node must never start with a different identity."""
     rng = Random(SEED)
     path = broker.paths.membership
     intact, content = read_membership(broker.paths), path.read_bytes()
@@ -166,7 +163,7 @@ def test_bit_flip_in_membership_file_is_detected_or_harmless(
 def test_broker_with_corrupt_file_names_it_and_exits_without_traceback(
     home: Path, name: str
 ) -> None:
-    """The last output must tell the operator which file is damaged (covers fault 18)."""
+    """The last output must tell the operator which file is damaged."""
     node_broker = InProcessBroker.create_with_new_mesh(home)
     node_broker.ledger.close()
     path = node_broker.paths.data / name

@@ -187,7 +187,7 @@ def summarize_roster(value: MergeEntrySet) -> tuple[object, ...]:
 def test_split_brain_merge_result_is_independent_of_winning_side_and_row_order(
     before: list[Op], one: list[Op], other: list[Op], ahead_s: int, seed: list[int]
 ) -> None:
-    """Terms and row order do not decide which member is older (covers fault 29, guarantee P6)."""
+    """Terms and row order do not decide which member is older."""
     partition = PartitionedPrimaries(before, ahead_s)
     partition.atlas.apply_roster_operations(one)
     partition.boreas.apply_roster_operations(other)

@@ -130,10 +130,7 @@ def derive_roster_state(value: MergeEntrySet) -> tuple[object, ...]:
 @HYPOTHESIS_SETTINGS
 @given(partial_record_sets_strategy(3))
 def test_merge_is_commutative_associative_and_idempotent(nodes: list[MergeEntrySet]) -> None:
-    """The order, grouping and repetition of messages must not affect the roster.
-
-    (covers fault 29)
-    """
+    """The order, grouping and repetition of messages must not affect the roster."""
     one, two, three = nodes
     assert derive_roster_state(merge_entry_sets(one, two)) == derive_roster_state(
         merge_entry_sets(two, one)
@@ -151,7 +148,7 @@ def test_merge_is_commutative_associative_and_idempotent(nodes: list[MergeEntryS
 def test_split_brain_merge_keeps_every_revocation_with_its_earliest_timestamp(
     nodes: list[MergeEntrySet],
 ) -> None:
-    """A revocation on either side is permanent (covers fault 29, guarantee P5)."""
+    """A revocation on either side is permanent."""
     one, two = nodes
     both = merge_entry_sets(one, two)
     assert set(both.revoked) == set(one.revoked) | set(two.revoked)
@@ -189,7 +186,7 @@ def test_no_conflicts_remain_after_applying_resolutions(nodes: list[MergeEntrySe
 def test_each_hostname_invite_and_totp_code_belongs_to_at_most_one_active_member(
     nodes: list[MergeEntrySet],
 ) -> None:
-    """Both sides of a partition may have used the same one (covers fault 29, guarantee P6)."""
+    """Both sides of a partition may have used the same one."""
     value = apply_conflict_resolutions(merge_entry_sets(*nodes))
     assert all(len(members) == 1 for members in value.hosts.values())
     for uses in value.invites.values():
@@ -222,7 +219,7 @@ def test_conflict_resolution_revokes_only_the_newer_member(nodes: list[MergeEntr
 @HYPOTHESIS_SETTINGS
 @given(partial_record_sets_strategy(2))
 def test_split_brain_merge_keeps_every_certificate_serial(nodes: list[MergeEntrySet]) -> None:
-    """A certificate that is in no ledger could not be revoked (covers guarantee P6)."""
+    """A certificate that is in no ledger could not be revoked."""
     one, two = nodes
 
     def issued_serials(value: MergeEntrySet) -> set[tuple[str, str]]:

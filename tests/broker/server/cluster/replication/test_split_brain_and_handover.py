@@ -78,7 +78,7 @@ def test_member_rejects_rekey_from_stale_term(mesh: InProcessMesh) -> None:
 
 @pytest.mark.long
 def test_exactly_one_of_two_primaries_steps_down_after_partition_heals(mesh: InProcessMesh) -> None:
-    """If both stepped down, the mesh would have no primary (covers faults 28, 29, guarantee P9)."""
+    """If both stepped down, the mesh would have no primary."""
     mesh.partition("atlas", "birch")
     mesh.partition("atlas", "cedar")
     mesh.run(12_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
@@ -93,7 +93,7 @@ def test_exactly_one_of_two_primaries_steps_down_after_partition_heals(mesh: InP
 def test_rows_written_by_a_partitioned_primary_reach_the_new_primarys_journal(
     mesh: InProcessMesh,
 ) -> None:
-    """No acknowledged write is lost (covers fault 29, guarantee P5)."""
+    """No acknowledged write is lost."""
     mesh.partition("atlas", "birch")
     mesh.partition("atlas", "cedar")
     mesh.run(12_000, until=lambda: mesh.is_active_primary(mesh["birch"]))
@@ -113,7 +113,7 @@ def test_rows_written_by_a_partitioned_primary_reach_the_new_primarys_journal(
 
 @pytest.mark.long
 def test_hostname_enrolled_on_both_sides_stays_with_older_member(mesh: InProcessMesh) -> None:
-    """The conflict is also listed for the operator to review (covers fault 29, guarantee P6)."""
+    """The conflict is also listed for the operator to review."""
     atlas, birch = mesh["atlas"], mesh["birch"]
     mesh.partition("birch", "atlas")
     mesh.partition("cedar", "atlas")

@@ -124,10 +124,7 @@ def test_standby_does_not_journal_rejected_requests(mesh: InProcessMesh) -> None
 
 
 def test_lagging_standby_refers_unknown_certificate_to_primary(mesh: InProcessMesh) -> None:
-    """A host that has just joined or renewed must not be told to enroll again.
-
-    (covers guarantee P4)
-    """
+    """A host that has just joined or renewed must not be told to enroll again."""
     dill = mesh.join("dill", 9).peer
     with pytest.raises(NotPrimaryError, match="no record of this certificate"):
         mesh["birch"].ask(Service.GATEWAY, WhoAmI(dill), WhoAmIAnswer)
@@ -209,7 +206,7 @@ def test_journal_fork_within_one_term_raises_and_changes_nothing(mesh: InProcess
 
 
 def test_delayed_duplicate_page_changes_nothing(mesh: InProcessMesh) -> None:
-    """Treating a late duplicate page as a fork would truncate the journal (covers fault 36)."""
+    """Treating a late duplicate page as a fork would truncate the journal."""
     page, asked = next_journal_page_for_standby(mesh), mesh["birch"].broker.ledger.head.hash
     mesh["atlas"].ask(Service.CONSOLE, RevokeMember("cedar", "lost", "ann"), RevocationAnswer)
     mesh.step_all_nodes()

@@ -19,10 +19,7 @@ from tests.support.mesh.in_process_broker import InProcessBroker
 
 
 def test_storage_error_after_commit_does_not_turn_reply_into_error(home: Path) -> None:
-    """A caller that got an error would write the committed journal entry twice.
-
-    (covers fault 13, guarantee P1)
-    """
+    """A caller that got an error would write the committed journal entry twice."""
     broker = InProcessBroker.create_with_new_mesh(home)
     batch = broker.dispatcher.start_request_batch()
     outgoing: list[OutgoingReply] = []

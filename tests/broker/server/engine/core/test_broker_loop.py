@@ -61,7 +61,7 @@ def _no_batch_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_control_requests_are_answered_before_ordinary_requests(home: Path) -> None:
-    """A burst of renewals must not delay worker heartbeats (covers fault 49)."""
+    """A burst of renewals must not delay worker heartbeats."""
     broker = InProcessBroker.create_with_new_mesh(home)
     loop, control, requests = make_broker_loop_with_fake_sockets(broker)
     console = broker.register_worker(Service.CONSOLE)
@@ -76,10 +76,7 @@ def test_control_requests_are_answered_before_ordinary_requests(home: Path) -> N
 
 
 def test_every_caller_gets_reply_when_batch_commit_fails(home: Path) -> None:
-    """Readers get their result, writers get a storage error, and none times out.
-
-    (covers guarantee P12)
-    """
+    """Readers get their result, writers get a storage error, and none times out."""
     broker = InProcessBroker.create_with_new_mesh(home)
     loop, _, requests = make_broker_loop_with_fake_sockets(broker)
     console = broker.register_worker(Service.CONSOLE)
@@ -149,10 +146,7 @@ def test_loop_handles_fewer_requests_after_slow_periodic_tasks(
 
 
 def test_rollback_fails_every_reply_that_depends_on_the_batch(home: Path) -> None:
-    """A duplicate join in the same batch must not return an uncommitted certificate.
-
-    (covers guarantee P1)
-    """
+    """A duplicate join in the same batch must not return an uncommitted certificate."""
     broker = InProcessBroker.create_with_new_mesh(home)
     gateway, console = (
         broker.register_worker(Service.GATEWAY),

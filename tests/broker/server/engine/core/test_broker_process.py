@@ -46,7 +46,7 @@ def test_broker_exits_with_status_zero_on_sigterm(home: Path) -> None:
 
 
 def test_second_broker_names_lock_holder_and_exits_75(home: Path) -> None:
-    """The first broker keeps its sockets and clients (covers fault 56)."""
+    """The first broker keeps its sockets and clients."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as first, make_console_broker_client(broker) as console:
         console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
@@ -58,7 +58,7 @@ def test_second_broker_names_lock_holder_and_exits_75(home: Path) -> None:
 
 
 def test_acknowledged_writes_survive_sigkill(home: Path) -> None:
-    """Every acknowledged invite is in the ledger after each kill (covers fault 1, guarantee P1)."""
+    """Every acknowledged invite is in the ledger after each kill."""
     broker, acknowledged = create_stopped_mesh(home), set[str]()
     for _ in range(3):
         with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
@@ -83,10 +83,7 @@ def test_acknowledged_writes_survive_sigkill(home: Path) -> None:
 
 
 def test_request_is_applied_once_by_restarted_broker(home: Path) -> None:
-    """The client resends the same request ID, so the caller sees only a delay.
-
-    (covers fault 2, guarantee P2)
-    """
+    """The client resends the same request ID, so the caller sees only a delay."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as first, make_console_broker_client(broker) as console:
         console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
@@ -128,7 +125,7 @@ def test_key_derivation_does_not_block_other_requests(home: Path) -> None:
 
 
 def test_wrong_passphrase_is_rejected_and_sixth_attempt_is_throttled(home: Path) -> None:
-    """The CA key stays locked after wrong passphrases and throttling (covers fault 51)."""
+    """The CA key stays locked after wrong passphrases and throttling."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker), make_console_broker_client(broker) as console:
         console.ask(LockAuthority("root"), CAInfoView, timeout_ms=PATIENCE_MS)
@@ -172,10 +169,7 @@ def test_unlock_throttling_survives_graceful_restart(home: Path) -> None:
 
 
 def test_request_to_stopped_broker_process_times_out(home: Path) -> None:
-    """After SIGSTOP the kernel still accepts data, so only a reply proves liveness.
-
-    (covers fault 4)
-    """
+    """After SIGSTOP the kernel still accepts data, so only a reply proves liveness."""
     broker = create_stopped_mesh(home)
     with run_broker_process(broker) as process, make_console_broker_client(broker) as console:
         console.ask(GetNode(), NodeView, timeout_ms=PATIENCE_MS)
@@ -194,7 +188,7 @@ def test_broker_without_settings_file_suggests_init_and_exits_78(home: Path) -> 
 
 
 def test_corrupt_ledger_stops_broker_and_is_left_untouched(home: Path) -> None:
-    """An unreadable ledger must not be treated as an uninitialized node (covers fault 18)."""
+    """An unreadable ledger must not be treated as an uninitialized node."""
     broker = create_stopped_mesh(home)
     raw = bytearray(broker.paths.ledger.read_bytes())
     raw[0:16] = b"not a database!!"

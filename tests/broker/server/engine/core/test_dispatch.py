@@ -104,7 +104,7 @@ def test_invalid_message_with_request_id_gets_error_reply(
 def test_undecodable_message_is_dropped_and_counted(
     broker: InProcessBroker, frames: list[bytes]
 ) -> None:
-    """No message from a peer may crash the broker (covers fault 39)."""
+    """No message from a peer may crash the broker."""
     before = broker.dispatcher.invalid_messages
     assert dispatch_frames(broker, frames) is None
     assert broker.dispatcher.invalid_messages == before + 1
@@ -117,7 +117,7 @@ def test_request_from_unregistered_client_is_rejected(broker: InProcessBroker) -
 
 
 def test_request_not_permitted_for_service_is_forbidden(broker: InProcessBroker) -> None:
-    """A compromised gateway must not be able to lock the CA (covers fault 41)."""
+    """A compromised gateway must not be able to lock the CA."""
     with pytest.raises(ForbiddenError):
         broker.ask(Service.GATEWAY, LockAuthority("root"), CAInfoView)
 
@@ -148,10 +148,7 @@ def test_batch_of_requests_is_committed_in_one_transaction(broker: InProcessBrok
 def test_full_disk_fails_write_with_storage_error_and_broker_recovers(
     broker: InProcessBroker,
 ) -> None:
-    """Nothing is partially written, and writes resume once space is free.
-
-    (covers fault 14, guarantee P12)
-    """
+    """Nothing is partially written, and writes resume once space is free."""
     pages = broker.ledger._connection.execute("PRAGMA page_count").fetchone()[0]
     console = broker.register_worker(Service.CONSOLE)
     before = broker.ledger.head

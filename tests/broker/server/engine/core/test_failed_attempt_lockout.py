@@ -55,7 +55,7 @@ def save_and_restore_limiter(
 
 
 def test_lockout_applies_only_to_source_of_failed_attempts() -> None:
-    """One client's wrong codes must not lock out the others (covers fault 42)."""
+    """One client's wrong codes must not lock out the others."""
     attempts = make_attempt_limiter()
     record_wrong_codes(attempts, MALLORY, ATTEMPTS - 1)
     assert is_join_attempt_allowed(attempts, MALLORY)
@@ -76,7 +76,7 @@ def test_failures_expire_after_window() -> None:
 
 
 def test_wrong_codes_do_not_lock_out_joins_with_invite() -> None:
-    """An attacker and an invited host may share one address (covers fault 42)."""
+    """An attacker and an invited host may share one address."""
     attempts = make_attempt_limiter()
     record_wrong_codes(attempts, MALLORY, 100)
     attempts.raise_if_locked_out_from_joining(MALLORY, Millis(0), invited=True)
@@ -147,7 +147,7 @@ def test_lockout_continues_after_restart() -> None:
 
 
 def test_failed_unlock_attempts_persist_across_restart() -> None:
-    """Restarting the broker must not grant five more passphrase guesses (covers fault 51)."""
+    """Restarting the broker must not grant five more passphrase guesses."""
     attempts = make_attempt_limiter()
     for _ in range(ATTEMPTS):
         attempts.record_local_auth_failure("unlock", Millis(0))
@@ -160,7 +160,7 @@ def test_failed_unlock_attempts_persist_across_restart() -> None:
 def test_setting_the_clock_back_keeps_the_lockout_for_at_most_one_window(back_s: int) -> None:
     """Setting the clock back restarts the lockout period but does not lengthen it.
 
-    It lasts at most one rate-limit window (covers fault 20).
+    It lasts at most one rate-limit window.
     """
     attempts = make_attempt_limiter()
     record_wrong_codes(attempts, MALLORY)

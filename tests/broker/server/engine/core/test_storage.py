@@ -63,10 +63,7 @@ def mesh(home: Path, fill_disk: Fill) -> Iterator[InProcessMesh]:
 def test_primary_on_full_disk_fails_health_check_before_any_write_request(
     mesh: InProcessMesh, fill_disk: Fill
 ) -> None:
-    """A primary with a full disk fails its health check, so load balancers stop sending it joins.
-
-    (covers fault 14)
-    """
+    """A primary with a full disk fails its health check, so load balancers send it no joins."""
     atlas = mesh["atlas"]
     assert get_node_and_primary_readiness(atlas) == (READY, READY)
     with fill_disk():

@@ -33,16 +33,13 @@ def _detect_skew_after_clock_jump(
 
 @pytest.mark.parametrize("jump_s", [0, WARN_S, -WARN_S])
 def test_small_clock_correction_is_not_skew(jump_s: int) -> None:
-    """Small corrections are normal on every machine (covers guarantee P13)."""
+    """Small corrections are normal on every machine."""
     assert _detect_skew_after_clock_jump(_make_clock_jump_detector(), jump_s) is None
 
 
 @pytest.mark.parametrize("jump_s", [3600, -7200, DAY_S])
 def test_jump_of_up_to_one_day_warns_without_blocking_issuance(jump_s: int) -> None:
-    """Certificates issued with this much skew are still usable.
-
-    (covers fault 19, fault 20, guarantee P13)
-    """
+    """Certificates issued with this much skew are still usable."""
     skew = _detect_skew_after_clock_jump(_make_clock_jump_detector(), jump_s)
     assert skew is not None
     assert (skew.off_s, skew.blocks_issuance) == (-jump_s, False)
@@ -50,10 +47,7 @@ def test_jump_of_up_to_one_day_warns_without_blocking_issuance(jump_s: int) -> N
 
 @pytest.mark.parametrize("jump_s", [400 * DAY_S, -365 * DAY_S, DAY_S + 1])
 def test_jump_of_more_than_one_day_blocks_issuance(jump_s: int) -> None:
-    """A large jump must be detected without peers, whose certificates then look invalid.
-
-    (covers guarantee P13)
-    """
+    """A large jump must be detected without peers, whose certificates then look invalid."""
     skew = _detect_skew_after_clock_jump(_make_clock_jump_detector(), jump_s)
     assert skew is not None
     assert skew.blocks_issuance
@@ -62,10 +56,7 @@ def test_jump_of_more_than_one_day_blocks_issuance(jump_s: int) -> None:
 
 @pytest.mark.parametrize("members", [1, 2, 9])
 def test_clock_jump_is_accepted_when_peers_agree(members: int) -> None:
-    """A VM that was paused for a week has the correct time after its jump.
-
-    (covers guarantee P13)
-    """
+    """A VM that was paused for a week has the correct time after its jump."""
     watch, peer_offset = _make_clock_jump_detector(), PeerClockOffset(2, members)
     assert _detect_skew_after_clock_jump(watch, 7 * DAY_S, peer_offset) is None
     watch.update_baseline(UnixSeconds(WALL + 10 + 7 * DAY_S), Millis(BOOT_MS + 10_000), peer_offset)
@@ -90,7 +81,7 @@ def _run_steadily(
     [(600, 120), (-600, 120), (3 * DAY_S, 3600), (-3 * DAY_S, 3600), (400 * DAY_S, DAY_S)],
 )
 def test_clock_jump_is_trusted_only_after_steady_time(jump_s: int, wait_s: int) -> None:
-    """A CA without peers must recover by itself (covers guarantee P13)."""
+    """A CA without peers must recover by itself."""
     watch = _make_clock_jump_detector()
     skew = _run_steadily(watch, jump_s, range(10, wait_s + 1, 10))
     assert skew is not None
@@ -136,10 +127,7 @@ def test_normal_clock_drift_is_never_reported_as_skew() -> None:
 
 
 def test_clock_jump_shortly_after_boot_is_accepted() -> None:
-    """A machine without a real-time clock boots with a stale time until NTP fixes it.
-
-    (covers guarantee P13)
-    """
+    """A machine without a real-time clock boots with a stale time until NTP fixes it."""
     watch = ClockJumpDetector()
     watch.update_baseline(UnixSeconds(WALL), Millis(5_000), NO_PEERS)
     watch.update_baseline(UnixSeconds(WALL + 30 * DAY_S), Millis(60_000), NO_PEERS)
@@ -148,10 +136,7 @@ def test_clock_jump_shortly_after_boot_is_accepted() -> None:
 
 @pytest.mark.parametrize("off_s", [WARN_S + 1, -WARN_S - 1, REFUSE_S])
 def test_peer_offset_up_to_one_day_warns_without_blocking_issuance(off_s: int) -> None:
-    """A clock offset from peers of more than five minutes causes a warning.
-
-    (covers guarantee P13)
-    """
+    """A clock offset from peers of more than five minutes causes a warning."""
     skew = _detect_skew_after_clock_jump(_make_clock_jump_detector(), 0, PeerClockOffset(off_s, 5))
     assert skew is not None
     assert (skew.off_s, skew.blocks_issuance) == (off_s, False)
@@ -159,10 +144,7 @@ def test_peer_offset_up_to_one_day_warns_without_blocking_issuance(off_s: int) -
 
 @pytest.mark.parametrize("members", [2, 3, 64])
 def test_peer_offset_over_one_day_blocks_issuance(members: int) -> None:
-    """Comparing with peers detects a clock that was wrong from startup and never jumped.
-
-    (covers guarantee P13)
-    """
+    """Comparing with peers detects a clock that was wrong from startup and never jumped."""
     skew = _detect_skew_after_clock_jump(
         _make_clock_jump_detector(), 0, PeerClockOffset(-REFUSE_S - 1, members)
     )
@@ -172,10 +154,7 @@ def test_peer_offset_over_one_day_blocks_issuance(members: int) -> None:
 
 
 def test_clock_offset_from_a_single_peer_does_not_block_issuance() -> None:
-    """One member with a wrong clock must not be able to stop the CA from issuing.
-
-    (covers guarantee P13)
-    """
+    """One member with a wrong clock must not be able to stop the CA from issuing."""
     skew = _detect_skew_after_clock_jump(
         _make_clock_jump_detector(), 0, clock.median_peer_offset([400 * DAY_S])
     )
@@ -188,5 +167,5 @@ def test_clock_offset_from_a_single_peer_does_not_block_issuance() -> None:
     [([], 0), ([50], 50), ([0, 9], 0), ([9, 9], 9), ([-9, 9], 0), ([1, 2, 900], 2), ([-9, -9], -9)],
 )
 def test_median_peer_offset_ignores_single_outlier(skews: list[int], off_s: int) -> None:
-    """One lying peer out of two or more must not affect the result (covers guarantee P13)."""
+    """One lying peer out of two or more must not affect the result."""
     assert clock.median_peer_offset(skews) == PeerClockOffset(off_s, len(skews))

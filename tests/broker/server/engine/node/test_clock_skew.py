@@ -69,10 +69,7 @@ def _make_partitioned_mesh(make_mesh: MakeMesh) -> InProcessMesh:
 
 @pytest.mark.parametrize("jump_s", LARGE_JUMPS_S)
 def test_large_clock_jump_blocks_issuance_until_corrected(make_mesh: MakeMesh, jump_s: int) -> None:
-    """A certificate with wrong dates would be unusable or valid for too long.
-
-    (covers faults 19, 20, guarantee P13)
-    """
+    """A certificate with wrong dates would be unusable or valid for too long."""
     mesh = _make_partitioned_mesh(make_mesh)
     before = _count_issued_certificates(mesh)
     mesh.clock.jump_s = jump_s
@@ -94,10 +91,7 @@ def test_large_clock_jump_blocks_issuance_until_corrected(make_mesh: MakeMesh, j
 
 @pytest.mark.long
 def test_one_hour_clock_jump_warns_but_allows_issuance(make_mesh: MakeMesh) -> None:
-    """A one-hour clock jump affects only the displayed expiry times.
-
-    (covers fault 19, guarantee P13)
-    """
+    """A one-hour clock jump affects only the displayed expiry times."""
     mesh = _make_partitioned_mesh(make_mesh)
     mesh.clock.jump_s = 3600
     mesh.run(1_000)
@@ -106,10 +100,7 @@ def test_one_hour_clock_jump_warns_but_allows_issuance(make_mesh: MakeMesh) -> N
 
 
 def test_clock_wrong_since_startup_is_detected_from_member_clocks(make_mesh: MakeMesh) -> None:
-    """After a restart, a node has no earlier clock reading to compare with.
-
-    (covers fault 19, guarantee P13)
-    """
+    """After a restart, a node has no earlier clock reading to compare with."""
     mesh = make_mesh("birch", "cedar")
     mesh.run(2_000)
     mesh["atlas"].restart()
@@ -124,10 +115,7 @@ def test_clock_wrong_since_startup_is_detected_from_member_clocks(make_mesh: Mak
 
 
 def test_clock_jump_is_accepted_when_member_heartbeats_agree(make_mesh: MakeMesh) -> None:
-    """A VM that was paused for a week must resume without an operator.
-
-    (covers fault 21, guarantee P13)
-    """
+    """A VM that was paused for a week must resume without an operator."""
     mesh = make_mesh("birch", "cedar")
     mesh.run(2_000)
     mesh.clock.jump_s = 7 * DAY_S
@@ -139,10 +127,7 @@ def test_clock_jump_is_accepted_when_member_heartbeats_agree(make_mesh: MakeMesh
 
 
 def test_standby_confirms_its_clock_from_primary_heartbeat_replies(make_mesh: MakeMesh) -> None:
-    """The standby of a two-node mesh receives no heartbeats, only replies.
-
-    (covers fault 20, guarantee P13)
-    """
+    """The standby of a two-node mesh receives no heartbeats, only replies."""
     mesh = make_mesh("birch")
     mesh.nominate_standby("birch")
     mesh.run(2_000)
@@ -153,10 +138,7 @@ def test_standby_confirms_its_clock_from_primary_heartbeat_replies(make_mesh: Ma
 
 
 def test_clock_set_back_does_not_trigger_renewal(make_mesh: MakeMesh) -> None:
-    """A certificate that only a wrong clock makes not yet valid needs no renewal.
-
-    (covers fault 20)
-    """
+    """A certificate that only a wrong clock makes not yet valid needs no renewal."""
     mesh = make_mesh("birch")
     mesh.run(1_000)
     subsystems = mesh["atlas"].broker.subsystems
@@ -178,7 +160,7 @@ def test_clock_set_back_does_not_trigger_renewal(make_mesh: MakeMesh) -> None:
 def test_renewal_failure_caused_by_wrong_clock_clears_when_clock_is_fixed(
     make_mesh: MakeMesh,
 ) -> None:
-    """The certificate only appeared to be expired and needs no renewal (covers fault 19)."""
+    """The certificate only appeared to be expired and needs no renewal."""
     mesh = make_mesh("birch", "cedar")
     mesh.run(1_000)
     subsystems = mesh["birch"].broker.subsystems
@@ -213,7 +195,7 @@ def test_restart_accepts_jumped_clock_as_correct(make_mesh: MakeMesh) -> None:
 
 @pytest.mark.long
 def test_issuance_is_blocked_before_ca_validity_starts(make_mesh: MakeMesh) -> None:
-    """A machine without a real-time clock boots in 1970 (covers fault 20, guarantee P13)."""
+    """A machine without a real-time clock boots in 1970."""
     mesh = _make_partitioned_mesh(make_mesh)
     mesh.clock.jump_s = -(int(wall_clock_s()) - 1000)
     mesh["atlas"].restart()
@@ -225,7 +207,7 @@ def test_issuance_is_blocked_before_ca_validity_starts(make_mesh: MakeMesh) -> N
 @pytest.mark.long
 @pytest.mark.parametrize("jump_s", [400 * DAY_S, -365 * DAY_S])
 def test_wall_clock_jump_does_not_change_roles(make_mesh: MakeMesh, jump_s: int) -> None:
-    """Grace periods and leases use the boot-time clock (covers faults 19, 20, guarantee P9)."""
+    """Grace periods and leases use the boot-time clock."""
     mesh = make_mesh("birch", "cedar")
     mesh.nominate_standby("birch")
     mesh.run(2_000)
@@ -236,7 +218,7 @@ def test_wall_clock_jump_does_not_change_roles(make_mesh: MakeMesh, jump_s: int)
 
 
 def test_used_totp_code_is_rejected_after_clock_is_set_back(make_mesh: MakeMesh) -> None:
-    """The ledger records used TOTP step numbers, not timestamps (covers fault 20)."""
+    """The ledger records used TOTP step numbers, not timestamps."""
     mesh = _make_partitioned_mesh(make_mesh)
     code = _generate_totp_code(mesh)
     assert _join_with_totp(mesh, "nas", code).issued is not None
@@ -248,10 +230,7 @@ def test_used_totp_code_is_rejected_after_clock_is_set_back(make_mesh: MakeMesh)
 
 @pytest.mark.long
 def test_bundle_signed_with_future_clock_still_lists_revoked_serials(make_mesh: MakeMesh) -> None:
-    """Certificates that look expired to a primary with a fast clock are still valid to members.
-
-    (covers guarantee P5, guarantee P13)
-    """
+    """Certificates that look expired to a primary with a fast clock are still valid to members."""
     mesh = make_mesh("birch", "cedar")
     mesh.run(2_000)
     serial = mesh["cedar"].peer.serial
@@ -264,7 +243,7 @@ def test_bundle_signed_with_future_clock_still_lists_revoked_serials(make_mesh: 
 
 
 def test_used_invite_is_rejected_after_clock_is_set_back(make_mesh: MakeMesh) -> None:
-    """The journal records each used invite, so the check ignores the clock (covers fault 20)."""
+    """The journal records each used invite, so the check ignores the clock."""
     mesh = _make_partitioned_mesh(make_mesh)
     mesh.clock.jump_s = -7200
     request = make_join_request("cedar", make_csr("cedar"), invite_secret="secret-cedar-3")
@@ -274,7 +253,7 @@ def test_used_invite_is_rejected_after_clock_is_set_back(make_mesh: MakeMesh) ->
 
 @pytest.mark.long
 def test_standby_with_large_clock_skew_is_not_ready_for_failover(make_mesh: MakeMesh) -> None:
-    """A standby with a wrong clock cannot issue valid certificates (covers fault 19)."""
+    """A standby with a wrong clock cannot issue valid certificates."""
     mesh = make_mesh("birch", "cedar", "dan", "eve")
     mesh.nominate_standby("birch")
     mesh.run(2_000)
@@ -290,10 +269,7 @@ def test_standby_with_large_clock_skew_is_not_ready_for_failover(make_mesh: Make
 
 @pytest.mark.long
 def test_failover_succeeds_with_wrong_wall_clock(make_mesh: MakeMesh) -> None:
-    """The standby measures the primary's silence with the boot-time clock.
-
-    (covers fault 20, guarantee P9)
-    """
+    """The standby measures the primary's silence with the boot-time clock."""
     mesh = make_mesh("birch", "cedar")
     mesh.nominate_standby("birch")
     mesh.clock.jump_s = -3600
@@ -305,7 +281,7 @@ def test_failover_succeeds_with_wrong_wall_clock(make_mesh: MakeMesh) -> None:
 def test_expiring_ca_warns_a_year_ahead_and_caps_leaf_lifetime(
     make_mesh: MakeMesh, left_s: int
 ) -> None:
-    """The CA expiry warning comes a year ahead because replacing a CA is slow (covers fault 58)."""
+    """The CA expiry warning comes a year ahead because replacing a CA is slow."""
     mesh = _make_partitioned_mesh(make_mesh)
     issuer = mesh["atlas"].broker.subsystems.authority.get_unlocked_issuer_or_raise()
     assert "CA certificate expires" not in _get_status_warnings(mesh)
@@ -322,7 +298,7 @@ def test_expiring_ca_warns_a_year_ahead_and_caps_leaf_lifetime(
 
 
 def test_expired_ca_rejects_csr_with_renewal_hint(make_mesh: MakeMesh) -> None:
-    """No client would accept a certificate from an expired CA (covers fault 58)."""
+    """No client would accept a certificate from an expired CA."""
     mesh = _make_partitioned_mesh(make_mesh)
     issuer = mesh["atlas"].broker.subsystems.authority.get_unlocked_issuer_or_raise()
     mesh.clock.jump_s = int(issuer.not_after - wall_clock_s()) + 60

@@ -75,7 +75,7 @@ def test_whole_journal_is_verified_if_boot_id_inode_or_last_verified_row_changed
 def test_corrupt_or_missing_marker_falls_back_to_full_check(
     stopped_broker: InProcessBroker,
 ) -> None:
-    """The marker is only an optimization and must never cause a failure (covers fault 12)."""
+    """The marker is only an optimization and must never cause a failure."""
     (stopped_broker.paths.run / VERIFIED_HEAD_FILE).write_bytes(b"{half")
     ledger_factory.open_and_verify(
         stopped_broker.settings, stopped_broker.paths, node="atlas"

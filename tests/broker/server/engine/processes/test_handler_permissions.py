@@ -34,6 +34,6 @@ def test_only_console_may_send_operator_requests(service: Service) -> None:
 
 
 def test_unlisted_requests_are_forbidden() -> None:
-    """The table of which service may send which request is an allowlist (covers fault 41)."""
+    """The table of which service may send which request is an allowlist."""
     assert HANDLERS[LockAuthority].allowed_services == {Service.CONSOLE}
     assert {RegisterWorker, WorkerHeartbeat, Goodbye, GetNode} == EVERYONE

@@ -35,7 +35,7 @@ def credential_harness(home: Path) -> PeerCredentialHarness:
 
 
 def test_gateway_user_cannot_register_as_console(credential_harness: PeerCredentialHarness) -> None:
-    """The console may unlock, approve and revoke. The denial is audited (covers fault 41)."""
+    """The console may unlock, approve and revoke. The denial is audited."""
     credential_harness.send(
         make_worker_registration(Service.GATEWAY), WorkerRegistered, uid=GATEWAY_UID, pid=10
     )
@@ -59,7 +59,7 @@ def test_gateway_user_cannot_register_as_console(credential_harness: PeerCredent
 def test_repeated_denied_registrations_are_audited_once(
     credential_harness: PeerCredentialHarness,
 ) -> None:
-    """A compromised process must not be able to fill the audit log (covers fault 40)."""
+    """A compromised process must not be able to fill the audit log."""
     for _ in range(50):
         with pytest.raises(ForbiddenError):
             credential_harness.send(
@@ -82,7 +82,7 @@ def test_denied_registration_keeps_existing_registration(
 
 
 def test_root_may_register_as_any_service(credential_harness: PeerCredentialHarness) -> None:
-    """An operator may run a worker by hand as root (covers fault 40)."""
+    """An operator may run a worker by hand as root."""
     assert (
         credential_harness.send(
             make_worker_registration(Service.GATEWAY), WorkerRegistered, uid=0, pid=77
@@ -94,7 +94,7 @@ def test_root_may_register_as_any_service(credential_harness: PeerCredentialHarn
 def test_process_that_reuses_a_worker_routing_identity_is_treated_as_unregistered(
     credential_harness: PeerCredentialHarness,
 ) -> None:
-    """A routing identity can be reused, but its privileges are not inherited (covers fault 40)."""
+    """A routing identity can be reused, but its privileges are not inherited."""
     credential_harness.send(
         make_worker_registration(Service.CONSOLE), WorkerRegistered, uid=SERVICE_UID, pid=10
     )
@@ -106,10 +106,7 @@ def test_process_that_reuses_a_worker_routing_identity_is_treated_as_unregistere
 def test_other_process_cannot_send_heartbeat_or_goodbye_for_worker(
     credential_harness: PeerCredentialHarness,
 ) -> None:
-    """An impostor could keep a dead worker registered or release a live one's leases.
-
-    (covers fault 40)
-    """
+    """An impostor could keep a dead worker registered or release a live one's leases."""
     credential_harness.send(
         make_worker_registration(Service.RENEWAL), WorkerRegistered, uid=SERVICE_UID, pid=10
     )

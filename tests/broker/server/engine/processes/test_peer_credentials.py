@@ -38,7 +38,7 @@ def test_parse_peer_address_returns_uid_and_pid() -> None:
     ],
 )
 def test_malformed_peer_address_is_denied(address: str) -> None:
-    """The peer credential check denies access if it cannot parse the address (covers fault 40)."""
+    """The peer credential check denies access if it cannot parse the address."""
     assert parse_unix_peer_credentials(address) is None
     with pytest.raises(ForbiddenError):
         SERVICE_USERS.authorize_peer(Service.GATEWAY, address)
@@ -46,7 +46,7 @@ def test_malformed_peer_address_is_denied(address: str) -> None:
 
 @pytest.mark.parametrize("service", list(Service))
 def test_only_service_user_and_root_may_act_as_service(service: Service) -> None:
-    """A compromised gateway must not act as any other service (covers fault 41)."""
+    """A compromised gateway must not act as any other service."""
     mine = {Service.GATEWAY: GATEWAY_UID, Service.CONSOLE: CONSOLE_UID}.get(service, WORKER_UID)
     for uid in (mine, 0):
         assert SERVICE_USERS.authorize_peer(service, f"localhost:{uid}:1:5") == UnixPeerCredentials(
@@ -62,7 +62,7 @@ def test_allowed_uids_are_root_and_service_users() -> None:
 
 
 def test_client_chosen_zeromq_identity_cannot_impersonate_another_process() -> None:
-    """The client picks its routing identity, but the kernel supplies the PID (covers fault 40)."""
+    """The client picks its routing identity, but the kernel supplies the PID."""
     victim = make_local_connection_id(b"console/1", "localhost:901:7:10")
     assert make_local_connection_id(b"console/1", "localhost:901:7:11") != victim
     assert make_local_connection_id(b"0console/1", "localhost:901:7:1") != victim

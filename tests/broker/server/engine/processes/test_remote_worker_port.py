@@ -80,10 +80,7 @@ def test_remote_port_and_server_key_are_absent_when_not_configured(home: Path) -
 
 
 def test_client_with_unknown_key_is_denied(broker: ThreadedBroker) -> None:
-    """A client with an unknown key gets an immediate error that says how to enroll.
-
-    (covers fault 40)
-    """
+    """A client with an unknown key gets an immediate error that says how to enroll."""
     with (
         broker.create_remote_worker_client(generate_key_pair()) as client,
         pytest.raises(ForbiddenError) as caught,
@@ -98,7 +95,7 @@ def test_client_with_unknown_key_is_denied(broker: ThreadedBroker) -> None:
 def test_null_and_plain_mechanisms_are_rejected(
     broker: ThreadedBroker, context: ZmqContext, mechanism: str
 ) -> None:
-    """Without CURVE, the ZeroMQ handshake fails before any message is sent (covers fault 40)."""
+    """Without CURVE, the ZeroMQ handshake fails before any message is sent."""
     port, _ = broker.wait_for_remote_worker_port()
     with context.socket(zmq.DEALER) as dealer:
         dealer.setsockopt(zmq.LINGER, 0)
@@ -281,7 +278,7 @@ def test_remote_worker_service_cannot_lease_work_or_get_certificates_on_local_so
 def test_remote_client_cannot_hijack_local_worker_identity(
     broker: ThreadedBroker, context: ZmqContext
 ) -> None:
-    """A client that copies a local worker's identity gets no lease or replies (covers fault 40)."""
+    """A client that copies a local worker's identity gets no lease or replies."""
     with broker.create_local_client(Service.RENEWAL, "renewal-0") as local:
         local.introduce()
         identity = get_only_worker_identity(broker)

@@ -90,10 +90,7 @@ def test_garbage_is_ignored_and_oversized_frame_drops_connection(
 
 
 def test_non_zeromq_traffic_does_not_affect_workers(broker: ThreadedBroker) -> None:
-    """The stray traffic imitates a port scanner, a browser and a partial ZMTP greeting.
-
-    (covers fault 39)
-    """
+    """The stray traffic imitates a port scanner, a browser and a partial ZMTP greeting."""
     port, _ = broker.wait_for_remote_worker_port()
     greeting = b"\xff\0\0\0\0\0\0\0\1\x7f\x03\x01CURVE" + bytes(15)
     held = []
@@ -240,7 +237,7 @@ def test_worker_limit_applies_per_host(
 def test_remote_request_flood_does_not_starve_local_clients(
     broker: ThreadedBroker, context: ZmqContext
 ) -> None:
-    """Remote requests are read last, a few at a time (covers fault 49)."""
+    """Remote requests are read last, a few at a time."""
     with connect_curve_dealer_socket(
         broker, context, broker.authorize_worker_key(), b"flood"
     ) as dealer:
@@ -377,7 +374,7 @@ def test_remote_requests_per_batch_are_limited(home: Path, monkeypatch: pytest.M
 def test_connection_flood_closes_remote_port_but_not_broker(
     home: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Running out of file descriptors makes libzmq abort the process (covers fault 16)."""
+    """Running out of file descriptors makes libzmq abort the process."""
     caplog.set_level("INFO", "certmesh")
     monkeypatch.setattr("broker.server.engine.processes.remote_socket.CONNECTIONS_MAX", 20)
     monkeypatch.setattr("broker.server.engine.processes.remote_socket.FLOOD_BACKOFF_MS", 500)

@@ -20,7 +20,7 @@ def make_process_table_entry(
 
 
 def test_worker_that_never_registered_is_overdue() -> None:
-    """Nothing else would kill a worker that hung during a broker restart (covers fault 5)."""
+    """Nothing else would kill a worker that hung during a broker restart."""
     (found,) = find_workers_late_to_register([make_process_table_entry()], set(), AFTER_STARTUP_MS)
     assert (found.instance, found.pid, found.silent_ms) == ("renewal-0", 7, STARTUP_TIMEOUT_MS)
 

@@ -13,10 +13,7 @@ from tests.support.metrics_helpers import get_metric_value, scrape_metrics
 
 
 def test_process_hung_before_broker_start_is_reported_overdue(home: Path) -> None:
-    """A process that never registered has no heartbeat deadline that it could miss.
-
-    (covers fault 5)
-    """
+    """A process that never registered has no heartbeat deadline that it could miss."""
     broker = InProcessBroker.create_with_new_mesh(home)
     subsystems = broker.subsystems
     lines = tuple(

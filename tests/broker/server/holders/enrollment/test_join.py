@@ -93,10 +93,7 @@ def test_invited_host_gets_certificate_with_names_from_policy_and_invite(
 
 
 def test_used_invite_is_rejected_for_another_key(broker: InProcessBroker) -> None:
-    """An invite is permanently bound to the first key that uses it.
-
-    (covers fault 43, guarantee P6)
-    """
+    """An invite is permanently bound to the first key that uses it."""
     secret = create_invite(broker, "nas")
     send_join_request(broker, "nas", invite_secret=secret)
     with pytest.raises(InviteUsedError, match="already been used"):
@@ -112,7 +109,7 @@ def test_repeated_join_with_same_key_returns_same_certificate(broker: InProcessB
 
 
 def test_join_with_same_request_id_is_idempotent_across_crash(broker: InProcessBroker) -> None:
-    """The broker replays its first reply (covers guarantee P2)."""
+    """The broker replays its first reply."""
     request = make_join_request("nas", make_csr("nas"), invite_secret=create_invite(broker, "nas"))
     request_id = secrets.token_bytes(16)
     first = broker.send(broker.register_worker(Service.GATEWAY), request, JoinAnswer, request_id)
@@ -193,7 +190,7 @@ def test_invite_is_not_consumed_by_rejected_csr(broker: InProcessBroker) -> None
 
 
 def test_totp_code_is_accepted_only_once(broker: InProcessBroker) -> None:
-    """Replay is also rejected after a restart (covers fault 20)."""
+    """Replay is also rejected after a restart."""
     used = current_totp_code(broker)
     assert send_join_request(broker, "nas", totp_code=used).issued is not None
     with pytest.raises(BadCredentialError, match="already been used"):
@@ -215,7 +212,7 @@ def test_closed_enrollment_rejects_totp_codes_but_accepts_invites(broker: InProc
 def test_host_name_with_path_or_wildcard_characters_is_rejected(
     broker: InProcessBroker, host: str
 ) -> None:
-    """The broker validates names itself instead of trusting the gateway (covers fault 45)."""
+    """The broker validates names itself instead of trusting the gateway."""
     before = broker.ledger.member_count()
     with pytest.raises((NameNotAllowedError, BadCredentialError)):
         broker.ask(
@@ -230,10 +227,7 @@ def test_host_name_with_path_or_wildcard_characters_is_rejected(
 def test_csr_with_sans_of_other_host_is_rejected(
     broker: InProcessBroker, sans: tuple[str, ...]
 ) -> None:
-    """The request fails instead of having the names silently dropped.
-
-    (covers fault 44, guarantee P4)
-    """
+    """The request fails instead of having the names silently dropped."""
     with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_FOREIGN_NAMES)):
         send_join_request(
             broker, "nas", make_csr("nas", sans), invite_secret=create_invite(broker, "nas")
@@ -241,7 +235,7 @@ def test_csr_with_sans_of_other_host_is_rejected(
 
 
 def test_csr_with_common_name_of_other_host_is_rejected(broker: InProcessBroker) -> None:
-    """The common name is checked like any SAN (covers fault 44)."""
+    """The common name is checked like any SAN."""
     with pytest.raises(CSRRejectedError, check=has_reason(Reason.CSR_FOREIGN_NAMES)):
         send_join_request(
             broker, "nas", make_csr("atlas"), invite_secret=create_invite(broker, "nas")
@@ -256,7 +250,7 @@ def test_sans_not_listed_in_invite_are_rejected(broker: InProcessBroker) -> None
 
 
 def test_join_fails_with_unlock_hint_while_ca_is_locked(broker: InProcessBroker) -> None:
-    """A locked CA signs nothing (covers guarantee P4)."""
+    """A locked CA signs nothing."""
     secret = create_invite(broker, "nas")
     broker.ask(Service.CONSOLE, LockAuthority("root"), CAInfoView)
     with pytest.raises(CALockedError) as raised:

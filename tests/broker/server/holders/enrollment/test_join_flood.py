@@ -121,7 +121,7 @@ def get_leased_approval_host(granted: Lease | None) -> str:
 
 @pytest.mark.long
 def test_flood_from_one_source_does_not_block_other_joins(broker: InProcessBroker) -> None:
-    """One sender must not fill the approval queue (covers fault 48, guarantee P14)."""
+    """One sender must not fill the approval queue."""
     before = broker.ledger.head.sequence
 
     send_wrong_codes(broker, FLOOD, MALLORY, hosts=True)
@@ -138,10 +138,7 @@ def test_flood_from_one_source_does_not_block_other_joins(broker: InProcessBroke
 def test_flood_from_many_addresses_keeps_memory_and_journal_bounded(
     broker: InProcessBroker,
 ) -> None:
-    """An attacker may control a whole subnet, and other hosts must still join.
-
-    (covers fault 48, guarantee P14)
-    """
+    """An attacker may control a whole subnet, and other hosts must still join."""
     before = broker.ledger.head.sequence
 
     send_wrong_codes(broker, FLOOD, hosts=True)
@@ -155,7 +152,7 @@ def test_flood_from_many_addresses_keeps_memory_and_journal_bounded(
 def test_valid_codes_from_one_source_are_limited_to_its_queue_quota(
     broker: InProcessBroker, clock: FakeClock
 ) -> None:
-    """A stolen authenticator produces a valid code every 30 seconds (covers fault 48)."""
+    """A stolen authenticator produces a valid code every 30 seconds."""
     throttled = 0
     for n in range(3 * PENDING_PER_SOURCE_MAX):
         advance_clock_and_run_tasks(broker, clock, STEP_MS)
@@ -228,7 +225,7 @@ def test_pending_approval_does_not_block_other_joins(broker: InProcessBroker) ->
 def test_approval_is_reassigned_when_its_work_lease_expires_and_late_result_is_rejected(
     broker: InProcessBroker, clock: FakeClock
 ) -> None:
-    """A frozen worker neither blocks the queue nor decides after it resumes (covers fault 47)."""
+    """A frozen worker neither blocks the queue nor decides after it resumes."""
     join_with_totp_code(broker, "nas", FRIEND)
     frozen, other = (broker.register_worker(Service.APPROVAL, name) for name in ("one", "two"))
     held = lease_pending_approval_job(broker, frozen)
@@ -264,7 +261,7 @@ def test_wrong_codes_for_host_name_do_not_lock_out_that_host(broker: InProcessBr
 
 @pytest.mark.long
 def test_join_lockout_survives_broker_crash(broker: InProcessBroker, clock: FakeClock) -> None:
-    """Lockout state is flushed to the ledger every few seconds (covers fault 42)."""
+    """Lockout state is flushed to the ledger every few seconds."""
     send_wrong_codes(broker, 5, MALLORY)
     for _ in range(5):
         broker.subsystems.core.limiter.record_local_auth_failure(UNLOCK_SOURCE, boottime_ms())
@@ -283,7 +280,7 @@ def test_join_lockout_survives_broker_crash(broker: InProcessBroker, clock: Fake
 def test_setting_wall_clock_back_does_not_end_lockout(
     broker: InProcessBroker, clock: FakeClock
 ) -> None:
-    """The lockout stays in force while the broker runs and across a restart (covers fault 20)."""
+    """The lockout stays in force while the broker runs and across a restart."""
     send_wrong_codes(broker, 5, MALLORY)
     advance_clock_and_run_tasks(broker, clock, FLUSH_MS)
     clock.jump_s = -86_400

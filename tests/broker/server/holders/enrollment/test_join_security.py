@@ -104,7 +104,7 @@ def test_join_retried_after_crash_returns_same_certificate(broker: InProcessBrok
 
 
 def test_ca_never_stores_or_returns_member_private_key(broker: InProcessBroker) -> None:
-    """The CA sees only the public key (covers guarantee P3)."""
+    """The CA sees only the public key."""
     create_invite(broker)
     key = ec.generate_private_key(ec.SECP256R1())
     answer = join(broker, make_csr("nas", key=key))

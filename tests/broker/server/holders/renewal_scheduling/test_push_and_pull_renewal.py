@@ -185,10 +185,7 @@ def test_renewal_with_previously_certified_key_is_rejected(broker: InProcessBrok
 
 
 def test_work_lease_allows_only_one_certificate(broker: InProcessBroker) -> None:
-    """A faulty or compromised worker must not get a second certificate from one lease.
-
-    (covers guarantee P6)
-    """
+    """A faulty or compromised worker must not get a second certificate from one lease."""
     enroll_member_by_invite(broker, "nas")
     worker = broker.register_worker(Service.RENEWAL)
     granted = request_work_lease(broker, worker).lease
@@ -277,10 +274,7 @@ def test_own_renewal_failure_shows_in_status_until_renewal_is_forced(
 
 
 def test_worker_last_error_appears_as_status_warning(broker: InProcessBroker) -> None:
-    """An error in a worker heartbeat must reach the operator.
-
-    (covers guarantee P11, guarantee P15)
-    """
+    """An error in a worker heartbeat must reach the operator."""
     heartbeat = broker.register_worker(Service.HEARTBEAT)
     beat = WorkerHeartbeat(1, 1000, last_error="atlas refused: revoked")
     broker.send(heartbeat, beat, WorkerHeartbeatReply)

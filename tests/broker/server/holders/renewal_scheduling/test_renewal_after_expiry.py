@@ -165,10 +165,7 @@ def test_unexpired_certificate_must_be_renewed_on_the_mutual_tls_port(
 def test_not_yet_valid_certificate_can_be_renewed_with_its_key(
     broker: InProcessBroker, clock: FakeClock
 ) -> None:
-    """No peer accepts a certificate that was issued while the CA's clock was ahead.
-
-    (covers fault 19)
-    """
+    """No peer accepts a certificate that was issued while the CA's clock was ahead."""
     clock.jump_s = 5 * LIFETIME_S
     sleeper = enroll_host(broker, "early")
     clock.jump_s = 0

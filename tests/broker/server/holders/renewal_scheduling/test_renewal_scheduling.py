@@ -200,7 +200,7 @@ def test_unlocked_standby_does_not_renew_members(make_mesh: MakeMesh) -> None:
 def test_renewal_is_due_after_suspend_that_stops_boot_clock(
     mesh_with_30_day_certificates: RenewalHarness,
 ) -> None:
-    """In a paused virtual machine, only the wall clock shows the elapsed time (covers fault 21)."""
+    """In a paused virtual machine, only the wall clock shows the elapsed time."""
     mesh_with_30_day_certificates.enroll("nas")
     mesh_with_30_day_certificates.wait(60)
     mesh_with_30_day_certificates.clock.jump_s += 21 * DAY_S
@@ -224,7 +224,7 @@ def test_renewal_is_due_only_once_after_a_suspend_during_which_the_boot_clock_ra
 def test_wall_clock_stepping_back_and_forward_renews_each_member_once(
     mesh_with_30_day_certificates: RenewalHarness,
 ) -> None:
-    """Due dates are read again on every scan (covers fault 20)."""
+    """Due dates are read again on every scan."""
     hosts = [f"m{number}" for number in range(5)]
     for host in hosts:
         mesh_with_30_day_certificates.enroll(host)
@@ -265,10 +265,7 @@ def test_restart_after_clock_stepped_back_does_not_block_renewal(
 def test_retry_after_a_crash_between_signing_and_installing_gets_same_certificate(
     mesh: RenewalHarness,
 ) -> None:
-    """A member that retries with the same key gets the certificate already signed.
-
-    (covers fault 6)
-    """
+    """A member that retries with the same key gets the certificate already signed."""
     nas = mesh.enroll("nas")
     mesh.wait(178)
     lease, csr = mesh.require_work_lease(), make_csr("nas")

@@ -98,10 +98,7 @@ def back_up(cluster: Cluster) -> Path:
 def test_revoked_host_never_returns(
     cluster: Cluster, laptop: EnrolledHost, revoke: Revoke, steps: str
 ) -> None:
-    """The backup and the snapshot are older than the revocation.
-
-    (covers guarantee P5)
-    """
+    """The backup and the snapshot are older than the revocation."""
     backup = back_up(cluster)
     actions = {
         "expire": lambda: expire(cluster, laptop),

@@ -149,10 +149,7 @@ def make_member_requests(
 
 
 def test_primary_rejects_revoked_member_on_next_request(four_node_mesh: InProcessMesh) -> None:
-    """The roster is checked on every request, including those on open connections.
-
-    (covers guarantee P5)
-    """
+    """The roster is checked on every request, including those on open connections."""
     dune, beat = four_node_mesh["dune"].peer, make_heartbeat_request(four_node_mesh)
     revoke_member(four_node_mesh, "dune")
     for request, kind in make_member_requests(dune, beat):
@@ -162,7 +159,7 @@ def test_primary_rejects_revoked_member_on_next_request(four_node_mesh: InProces
 
 @pytest.mark.long
 def test_member_rejects_revoked_peer_once_it_has_the_bundle(four_node_mesh: InProcessMesh) -> None:
-    """An ordinary member has no roster and relies on the signed bundle (covers guarantee P5)."""
+    """An ordinary member has no roster and relies on the signed bundle."""
     dune = four_node_mesh["dune"].peer
     before = four_node_mesh["birch"].ask(Service.GATEWAY, GetTrustBundle(0, dune), TrustBundleReply)
     assert before.bundle
@@ -180,7 +177,7 @@ def test_member_rejects_revoked_peer_once_it_has_the_bundle(four_node_mesh: InPr
 
 
 def test_standby_rejects_revoked_peer_once_it_has_the_journal_row(mesh: InProcessMesh) -> None:
-    """Journal rows reach a standby before the bundle does (covers guarantee P5)."""
+    """Journal rows reach a standby before the bundle does."""
     cedar = mesh["cedar"].peer
     revoke_member(mesh, "cedar")
     mesh.sync(mesh["birch"])

@@ -45,10 +45,7 @@ def list_merge_review_notifications(node: InProcessNode) -> list[str]:
 
 
 def test_split_brain_merge_conflict_sends_one_notification(home: Path) -> None:
-    """The operator must be told that an automatically resolved conflict needs checking.
-
-    (covers fault 29, guarantee P11)
-    """
+    """The operator must be told that an automatically resolved conflict needs checking."""
     with mesh_with_notifications(home, "birch", "cedar", "dune") as mesh:
         create_policy_conflict(mesh)
         [detail] = list_merge_review_notifications(mesh["birch"])

@@ -159,10 +159,7 @@ def test_member_with_short_certificate_from_old_policy_is_advised_to_renew(
 
 @pytest.mark.long
 def test_expiring_intermediate_ca_gives_advice_to_renew_ca(make_mesh: MakeMesh) -> None:
-    """Leaf certificates cannot outlive their issuer, so renewing them does not help.
-
-    (covers fault 58)
-    """
+    """Leaf certificates cannot outlive their issuer, so renewing them does not help."""
     mesh = make_mesh_serving_certificates(make_mesh, ca={"issuer_lifetime": "730d"})
     vault = mesh["atlas"].broker.subsystems.authority.keys.vault
     assert vault is not None

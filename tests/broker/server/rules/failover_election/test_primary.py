@@ -125,10 +125,7 @@ def test_pending_primary_yields_only_to_a_higher_ranked_rival_in_the_same_term()
 
 
 def test_term_claimed_by_two_primaries_is_remembered_across_restart() -> None:
-    """Even after a quick restart, the broker must not continue in the old term.
-
-    (covers fault 53)
-    """
+    """Even after a quick restart, the broker must not continue in the old term."""
     node = ElectionHarness(
         "b",
         Phase.PENDING,
@@ -223,10 +220,7 @@ def test_primary_keeps_serving_after_a_pause_of_half_the_grace_period() -> None:
 
 
 def test_write_is_blocked_after_pause_even_before_first_tick() -> None:
-    """A node that may have been replaced must not serve a buffered request.
-
-    (covers fault 21, guarantee P4)
-    """
+    """A node that may have been replaced must not serve a buffered request."""
     node = primary()
     assert node.election.write_blocker(node.inputs, node.time) == ""
     node.now += 15_001
@@ -354,10 +348,7 @@ def test_primary_hands_over_only_to_promotable_standby_that_requested_it() -> No
 
 
 def test_primary_does_not_fail_back_to_returning_former_primary() -> None:
-    """A higher-ranked node that returns with an older term changes nothing.
-
-    (covers guarantee P9)
-    """
+    """A higher-ranked node that returns with an older term changes nothing."""
     node = primary("b", term=3)
     node.deliver_peer_message("a", beat("a", 1, term=1), report=claim("a", "primary", term=1))
     node.deliver_peer_message("a", report=claim("a", term=1))
@@ -367,10 +358,7 @@ def test_primary_does_not_fail_back_to_returning_former_primary() -> None:
 
 
 def test_election_inputs_contain_no_wall_clock_time() -> None:
-    """Election inputs have no wall clock fields, so clock jumps cannot affect an election.
-
-    (covers fault 19)
-    """
+    """Election inputs have no wall clock fields, so clock jumps cannot affect an election."""
     fields = {*PeerObservation.__struct_fields__, *ElectionHarness().inputs.__struct_fields__}
     assert not {name for name in fields if "wall" in name or name.endswith("_at")}
     assert ElectionHarness().election.silent_ms(Millis(0)) == 0

@@ -109,10 +109,7 @@ def test_ca_keys_match_certificates_and_are_hidden_from_repr() -> None:
 
 
 def test_issuing_ca_does_not_outlive_root() -> None:
-    """If the issuing CA outlived the root, its last certificates would not verify.
-
-    (covers fault 58)
-    """
+    """If the issuing CA outlived the root, its last certificates would not verify."""
     created = create_test_ca(make_ca_profile(issuer_lifetime_s=9000 * DAY))
     root = x509.load_der_x509_certificate(created.root)
     issuing = x509.load_der_x509_certificate(created.issuing)

@@ -60,7 +60,7 @@ def test_bundle_signed_by_pinned_ca_is_accepted() -> None:
 
 
 def test_bundle_signed_by_another_ca_is_rejected() -> None:
-    """Only the pinned root is trusted, not a chain that the attacker supplies (covers fault 37)."""
+    """Only the pinned root is trusted, not a chain that the attacker supplies."""
     own = make_issuer_for_ca(create_test_ca())
     assert NOT_SIGNED_BY_ROOT in _verify_and_get_rejection_detail(
         sign_bundle(own, _make_trust_bundle_body())
@@ -120,7 +120,7 @@ def _make_key_usage_extension(*, key_cert_sign: bool) -> x509.KeyUsage:
 
 
 def test_bundle_of_another_mesh_is_rejected() -> None:
-    """Two meshes can share a CA restored from the same backup (covers fault 38)."""
+    """Two meshes can share a CA restored from the same backup."""
     signed = sign_bundle(get_shared_ca_issuer(), _make_trust_bundle_body(mesh_id="ef" * 16))
     assert "another mesh" in _verify_and_get_rejection_detail(signed)
 
@@ -174,10 +174,7 @@ def test_correctly_signed_body_of_wrong_type_is_rejected() -> None:
 
 
 def test_bundle_with_unknown_fields_is_accepted() -> None:
-    """Fields from a newer release are ignored but still covered by the signature.
-
-    (covers fault 55)
-    """
+    """Fields from a newer release are ignored but still covered by the signature."""
     fields = msgspec.msgpack.decode(encode_untagged_struct(_make_trust_bundle_body()))
     raw = msgspec.msgpack.encode({**fields, "added_later": 1})
     signed = SignedTrustBundle(

@@ -105,7 +105,7 @@ def test_credential_does_not_unlock_root_key() -> None:
 def test_wrong_passphrase_raises_uniform_error_and_changes_nothing(
     opens: Callable[[SealedKeys, bytes], object], wrong: bytes
 ) -> None:
-    """The error must not reveal how close a guess was (covers fault 51)."""
+    """The error must not reveal how close a guess was."""
     sealed = make_encrypted_ca_keys()
     before = encode_untagged_struct(sealed)
     with pytest.raises(BadPassphraseError) as refused:
@@ -163,10 +163,7 @@ def test_encrypted_keys_round_trip_through_encoding() -> None:
 
 
 def test_no_secret_appears_in_encoded_keys_or_repr() -> None:
-    """The key file may be copied, and decrypted keys may be logged by mistake.
-
-    (covers guarantee P3)
-    """
+    """The key file may be copied, and decrypted keys may be logged by mistake."""
     sealed = make_encrypted_ca_keys()
     opened = unlock_ca_keys_with_passphrase(sealed, PASSPHRASE)
     written = encode_untagged_struct(sealed)
@@ -233,10 +230,7 @@ def test_kdf_cost_is_stored_in_slot() -> None:
 @settings(max_examples=150, deadline=None)
 @given(position=st.integers(0, 100_000), bit=st.integers(0, 7))
 def test_flipped_bit_never_yields_different_keys(position: int, bit: int) -> None:
-    """Decrypting a corrupted key file either fails or returns the original keys.
-
-    (covers fault 18)
-    """
+    """Decrypting a corrupted key file either fails or returns the original keys."""
     raw = bytearray(encode_untagged_struct(make_encrypted_ca_keys()))
     raw[position % len(raw)] ^= 1 << bit
     try:

@@ -144,7 +144,7 @@ def test_rsa_1024_csr_is_rejected() -> None:
 
 
 def test_rsa_16384_csr_is_rejected_before_signature_check() -> None:
-    """Verifying a signature with a 16384-bit RSA key would stall the broker (covers fault 44)."""
+    """Verifying a signature with a 16384-bit RSA key would stall the broker."""
     der = _make_forged_rsa_csr((1 << 16_383) | 1)
     detail = _parse_and_get_rejection_detail(der)
     assert "RSA key of 16384 bits" in detail
@@ -203,7 +203,7 @@ def test_csr_with_unsupported_san_type_is_rejected(foreign: x509.GeneralName) ->
     ],
 )
 def test_csr_requesting_ca_or_non_tls_usage_is_rejected(extension: x509.ExtensionType) -> None:
-    """An explicit error is better than silently ignoring the extension (covers fault 44)."""
+    """An explicit error is better than silently ignoring the extension."""
     assert "the CSR requests" in _parse_and_get_rejection_detail(
         make_csr_der(extensions=[extension])
     )
@@ -223,7 +223,7 @@ def test_csr_with_trailing_bytes_is_rejected() -> None:
 
 
 def test_oversized_csr_is_rejected_before_parsing() -> None:
-    """The error names the size, which shows that the parser never ran (covers fault 44)."""
+    """The error names the size, which shows that the parser never ran."""
     names = [x509.DNSName(f"n{number}.home.arpa") for number in range(1200)]
     der = make_csr_der(sans=names)
     assert len(der) > REQUEST_BYTES_MAX
@@ -269,7 +269,7 @@ def test_overlong_common_name_is_rejected_without_python_warning() -> None:
 @settings(max_examples=300, deadline=None)
 @given(position=st.integers(0, 10_000), value=st.integers(1, 255), cut=st.booleans())
 def test_corrupted_csr_raises_csr_rejected_error(position: int, value: int, *, cut: bool) -> None:
-    """Untrusted input must never crash the broker (covers fault 44)."""
+    """Untrusted input must never crash the broker."""
     der = bytearray(make_csr_der(extensions=[x509.BasicConstraints(ca=False, path_length=None)]))
     index = position % len(der)
     if cut:

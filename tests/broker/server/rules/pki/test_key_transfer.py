@@ -101,10 +101,7 @@ def test_transferred_key_material_yields_working_issuer(
 def test_root_key_and_credential_slots_are_not_transferred(
     material: PlaintextCAKeyMaterial,
 ) -> None:
-    """A credential belongs to one machine, and a standby does not need the root key.
-
-    (covers guarantee P3)
-    """
+    """A credential belongs to one machine, and a standby does not need the root key."""
     assert {slot.kind for slot in material.slots} == {"passphrase"}
     assert authority().root_key not in encode_untagged_struct(material)
 

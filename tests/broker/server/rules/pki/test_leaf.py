@@ -163,7 +163,7 @@ def test_lint_rejects_invalid_host(host: str, sans: tuple[str, ...], reason: str
 
 
 def test_leaf_cannot_outlive_issuing_ca() -> None:
-    """The leaf may expire at the same second as the CA, but no later (covers fault 58)."""
+    """The leaf may expire at the same second as the CA, but no later."""
     end = get_shared_ca_issuer().not_after
     assert "after the issuing CA" in _sign_and_get_rejection_detail(
         make_leaf_profile(not_after=end + 1), CSRRejectedError

@@ -218,10 +218,7 @@ def test_correctly_signed_body_of_wrong_type_is_rejected(
 def test_heartbeat_with_unknown_fields_is_accepted(
     statement_verifier: StatementVerifier,
 ) -> None:
-    """Fields from a newer release are ignored but still covered by the signature.
-
-    (covers fault 55)
-    """
+    """Fields from a newer release are ignored but still covered by the signature."""
     raw = msgspec.msgpack.encode(
         {**msgspec.msgpack.decode(encode_untagged_struct(BEAT)), "added_later": 1}
     )

@@ -234,7 +234,7 @@ def test_leaf_expiry_is_capped_at_issuing_ca_expiry() -> None:
 
 
 def test_expired_issuing_ca_raises_csr_rejected_error() -> None:
-    """Backdating notBefore must not hide that the CA expired seconds ago (covers fault 58)."""
+    """Backdating notBefore must not hide that the CA expired seconds ago."""
     for late in (NOW, UnixSeconds(NOW - 30)):
         with pytest.raises(CSRRejectedError) as caught:
             compute_leaf_not_after(POLICY, NOW, late)

@@ -48,7 +48,7 @@ INVALID_HOSTS = [
 
 @pytest.mark.parametrize("text", INVALID_HOSTS)
 def test_invalid_host_name_is_rejected(text: str) -> None:
-    """Invalid host names must never reach a file path or a log line (covers fault 45)."""
+    """Invalid host names must never reach a file path or a log line."""
     with pytest.raises(NameNotAllowedError) as caught:
         validate_host_name_syntax(text)
     assert caught.value.hint
@@ -63,7 +63,7 @@ def test_valid_host_name_is_returned_unchanged(text: str) -> None:
 
 @given(st.text(max_size=300))
 def test_accepted_host_name_is_safe_as_file_name(text: str) -> None:
-    """No accepted name can escape its directory or break a log line (covers fault 45)."""
+    """No accepted name can escape its directory or break a log line."""
     try:
         name = validate_host_name_syntax(text)
     except NameNotAllowedError:
