@@ -37,7 +37,10 @@ METRIC_PREFIX = "certmesh_"
 
 QUOTED = re.compile(r"`([^`\s]+)`")
 WORD = re.compile(r"\w+")
-DOCSTRING_OR_COMMENT = re.compile(r'^ *r?"""(?s:.*?)"""|^ *#.*|  # .*', re.MULTILINE)
+PROSE_OR_STRING = re.compile(
+    r'(^ *r?"""(?s:.*?)"""|^ *#.*|  # .*)|((?<=[\w (])"""(?s:.*?)""")', re.MULTILINE
+)
+"""A multiline string is matched too, so that its closing quotes do not start a docstring."""
 DOTTED_NAME = re.compile(r"@?([A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*)(?:\(.*\))?")
 PYTHON_STYLE = re.compile(r"[a-z0-9]*(_[a-z0-9]+)+|[A-Z]\w*[a-z][A-Z]\w*|[A-Z]+(_[A-Z]+)+")
 PLACEHOLDER = re.compile(r"/[A-Z]+(?=/|$)")
@@ -61,8 +64,8 @@ class Tree:
                 self.prose[name] = path.read_text(encoding="utf-8")
             elif path.suffix == ".py":
                 text = path.read_text(encoding="utf-8")
-                self.prose[name] = "\n".join(DOCSTRING_OR_COMMENT.findall(text))
-                self.code[name] = DOCSTRING_OR_COMMENT.sub("", text)
+                self.prose[name] = "\n".join(prose for prose, _ in PROSE_OR_STRING.findall(text))
+                self.code[name] = PROSE_OR_STRING.sub(r"\2", text)
             elif path.is_file() and path.suffix not in NOT_CODE and not name.startswith("docs/"):
                 self.code[name] = path.read_text(encoding="utf-8", errors="ignore")
         for text in self.code.values():

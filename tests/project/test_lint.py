@@ -14,6 +14,16 @@ def write_files(root: Path, files: dict[str, str]) -> None:
         (root / name).write_text(text)
 
 
+def test_name_after_a_multiline_string_is_found(tmp_path: Path) -> None:
+    files = {
+        ".gitignore": "",
+        "tests/test_a.py": 'SCRIPT = """\npass\n"""\ndef test_a1():\n    """See `test_gone`."""\n',
+        "tests/matrix.md": "`test_a1`",
+    }
+    write_files(tmp_path, files)
+    assert list(names.Tree(tmp_path).iter_missing()) == [("tests/test_a.py", "test_gone")]
+
+
 def test_stale_names_and_paths_are_found(tmp_path: Path) -> None:
     stale = ["old_name", "OldClass.load", "broker.keys.save", "broker/old.py", "old.py"]
     current = ["load_key()", "broker.keys.load_key", "broker/keys.py", "keys.py", "--any-option"]
