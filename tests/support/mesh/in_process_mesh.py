@@ -8,7 +8,7 @@ each other.
 import hashlib
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar
@@ -100,6 +100,7 @@ from broker.wire.roster import (
 from broker.wire.twins import TwinReport, TwinSearch
 from broker.wire.work import CompleteWork, InstallResult, LeaseWork, LeaseWorkReply
 from tests.support.ledger.schema_copy import copying_schema
+from tests.support.mesh import fake_interfaces
 from tests.support.mesh.in_process_broker import (
     InProcessBroker,
     get_issued_certificate,
@@ -135,6 +136,8 @@ class FakeClock:
         self.ns = (uptime_min + 60) * 60 * 1_000_000_000
         self.wall_ns = time.time_ns() // 1_000_000_000 * 1_000_000_000
         self.jump_s = 0
+        self.patches = ExitStack()
+        """Other parts of the simulation, which end when the clock is uninstalled."""
 
     def advance(self, ms: int) -> None:
         """Move both clocks forward by `ms` milliseconds."""
@@ -163,7 +166,8 @@ def install_fake_clock() -> Iterator[FakeClock]:
 
     vars(broker.common.clock)["time"] = _FakeTimeModule  # the broker's only source of time
     try:
-        yield clock
+        with clock.patches:
+            yield clock
     finally:
         vars(broker.common.clock)["time"] = real
 
@@ -256,6 +260,9 @@ class InProcessMesh:
     """Hosts whose heartbeats are those of the release with this fact level."""
     timers: dict[str, int] = field(default_factory=dict)
     """Hosts whose heartbeats announce this timer interval in seconds."""
+
+    def __post_init__(self) -> None:
+        self.clock.patches.enter_context(fake_interfaces.install())
 
     @classmethod
     def open(cls, home: Path, clock: FakeClock, *hosts: str, **sections: Any) -> "InProcessMesh":

@@ -22,7 +22,6 @@ from broker.common.units import UnixSeconds
 from broker.server.authority.revocation import memory as revocation_memory
 from broker.server.authority.signing.crl import LOCAL_CRL, load_crls
 from broker.server.cluster.failover import live_ca_search, member_queries, restore_poll
-from broker.server.engine.node import addresses
 from broker.server.engine.node.ledger_factory import open_local_ledger
 from broker.server.engine.node.logic.revocations import RememberedRevocations
 from broker.server.ledger import replica, trimming
@@ -57,9 +56,8 @@ SECTIONS = {"acme": {"mode": "invited"}, "failover": {"tick": "1s", "grace": "4s
 
 @contextmanager
 def shortened_limits() -> Iterator[None]:
-    """Shorten retries to one step, let a few rows be archived, and ignore the real network."""
+    """Shorten retries to one step, and let a few rows be archived."""
     with (
-        mock.patch.object(addresses, "detect_addresses", return_value=("127.0.0.1",)),
         mock.patch.multiple(restore_poll, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),
         mock.patch.multiple(live_ca_search, RETRY_MS=1_000, ATTEMPTS=1, WAIT_MS=1_000),
         mock.patch.multiple(member_queries, POLL_RETRY_MS=1_000, POLL_ATTEMPTS=1),

@@ -8,6 +8,7 @@ import pytest
 from broker.server.engine.node import addresses
 from broker.server.engine.node.addresses import LOCAL_ADDRESSES
 from broker.server.periodic import ADDRESS_CHECK_INTERVAL_MS
+from tests.support.mesh import fake_interfaces
 from tests.support.mesh.failover_helpers import MakeMesh
 from tests.support.mesh.in_process_mesh import InProcessMesh, InProcessNode
 
@@ -81,3 +82,9 @@ def test_unrouted_address_is_advertised_but_not_persisted(
     routes.address = LAN
     mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
     assert get_advertised_addresses(mesh["atlas"]) == (LAN,)
+
+
+def test_in_process_mesh_does_not_see_the_addresses_of_this_machine(make_mesh: MakeMesh) -> None:
+    mesh = make_mesh()
+    mesh.run(ADDRESS_CHECK_INTERVAL_MS + 1000)
+    assert get_advertised_addresses(mesh["atlas"]) == (fake_interfaces.LAN_ADDRESS,)

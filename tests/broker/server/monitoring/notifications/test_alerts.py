@@ -278,9 +278,10 @@ def test_demoted_primary_discards_unsent_alerts_about_other_members(home: Path) 
 @pytest.mark.long
 def test_pending_approval_is_notified_once_and_cleared_when_decided(home: Path) -> None:
     with install_fake_clock() as clock:
+        mesh = InProcessMesh(home, clock)
         broker = InProcessBroker.create_with_new_mesh(home, approval=True, notify=WEBHOOK)
         atlas = InProcessNode("atlas", broker, PLACEHOLDER_PEER, PeriodicTasks(broker.subsystems))
-        mesh = InProcessMesh(home, clock, {"atlas": atlas})
+        mesh.nodes["atlas"] = atlas
         _send_totp_join_request(broker, "nas")
         atlas.tick()
         assert list_notified_events(atlas) == []
