@@ -12,7 +12,7 @@ class SafetyRuleMutation(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     """A safety rule in the source and the test that must fail when it is removed.
 
     Attributes:
-        mark: The guarantee or fault row that depends on the rule, such as "P7" or "row 18".
+        mark: The guarantee, fault or feature that needs the rule: "P7", "row 18" or "links".
         rule: A description of the rule.
         file: The source file, relative to the project root.
         old: The code that implements the rule. It must occur exactly once in the file.

@@ -25,7 +25,7 @@ def main() -> int:
     """Return 1 if a test passes without its rule or fails with it."""
     parser = argparse.ArgumentParser(prog="python -m tests.models.guards", description=__doc__)
     parser.add_argument(
-        "--only", default="", help='check one guarantee or fault row, such as P7 or "row 18"'
+        "--only", default="", help='check the rules with one mark, such as P7, "row 18" or links'
     )
     parser.add_argument("--test", default="", help="check the rules whose test ID has this text")
     options = parser.parse_args()

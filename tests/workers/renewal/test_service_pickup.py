@@ -161,6 +161,19 @@ def test_failed_reload_restores_a_key_that_the_source_no_longer_has(site):
     assert (site.has(second), site.harness.report.detail) == (True, "")
 
 
+def test_pair_that_expired_after_its_rollback_is_not_deployed_again(site):
+    """The store would refuse it, and the service would never be reloaded with the valid one."""
+    first = site.renew(age_s=DAY_S)
+    site.run()
+    site.renew(lifetime_s=6 * DAY_S)
+    (site.home / "broken").touch()
+    assert site.run(renew=True)
+    site.clock.advance(7 * DAY_S * 1000)
+    (site.home / "broken").unlink()
+    site.run(renew=True)
+    assert (site.has(first), site.reloads, site.harness.report.state) == (True, 2, "installed")
+
+
 def test_new_pair_is_noticed_during_the_backoff_of_a_failed_one(site):
     site.renew()
     site.run()

@@ -17,7 +17,7 @@ from broker.common.units import DAY_S
 from broker.server.holders.guests.expiry import find_overdue_guests
 from broker.wire.base import Ack
 from broker.wire.dashboard import DashboardAccess, GrantDashboardAccess
-from broker.wire.guests import RevokeGuest
+from broker.wire.guests import GuestCertificateIssued, IssueGuestCertificate, RevokeGuest
 from broker.wire.ids import Service
 from broker.wire.phone_link import LINKS_PATH, CreatePhoneLinkBody, PhoneLink
 from tests.support.cli.real_console import running_console
@@ -113,6 +113,15 @@ def test_link_does_not_bring_back_a_revoked_device(desk):
     desk.broker.ask(Service.CONSOLE, RevokeGuest("phone", "left", "ann"), Ack)
     assert (get(link.url + "phone.p12").status_code, desk.list_states()) == (409, [])
     assert "revoked" in desk.close(link).error
+
+
+def test_link_does_not_renew_another_device_that_took_the_name(desk):
+    get(desk.open().url + "phone.p12")
+    link = desk.open()
+    desk.broker.ask(Service.CONSOLE, RevokeGuest("phone", "left", "ann"), Ack)
+    namesake = IssueGuestCertificate("phone", make_csr("phone"), (), "client", 0, "csr", "ann")
+    desk.broker.ask(Service.CONSOLE, namesake, GuestCertificateIssued)
+    assert (get(link.url + "phone.p12").status_code, desk.list_states()) == (409, ["active"])
 
 
 @pytest.mark.parametrize("fields", [{"person": "bob"}, {"use": "server"}, {"is_new_only": True}])

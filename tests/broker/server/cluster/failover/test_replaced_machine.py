@@ -6,6 +6,13 @@ import pytest
 
 from broker.common import errors
 from broker.wire.backup import OfferTrustBundle
+from broker.wire.base import Ack
+from broker.wire.failover_probes import (
+    FailoverPlan,
+    GetFailoverPlan,
+    PeerProbeResult,
+    ReportProbeResults,
+)
 from broker.wire.ids import Service
 from broker.wire.problems import ProblemCode
 from broker.wire.renewal import RenewalAnswer, RenewCallerCertificate
@@ -261,6 +268,39 @@ def test_offer_stops_nobody_unless_it_is_signed_and_revokes_the_host(open_mesh):
     offer(mesh[OLD], signed)
     with pytest.raises(errors.ThrottledError):
         offer(mesh[OLD], signed)
+
+
+def test_old_machine_keeps_the_newest_bundle_that_revokes_it(open_mesh):
+    mesh = open_mesh("birch")
+    new = rebuild(mesh)
+    older = get_bundle(new)
+    new.ask(Service.CONSOLE, RevokeMember("birch", "lost", "ann"), RevocationAnswer)
+    newer = get_bundle(new)
+    assert newer != older
+    mesh.boot(OLD)
+
+    served = [offer(mesh[OLD], bundle).bundle for bundle in (older, newer, older)]
+    assert served == [older, newer, newer]
+
+
+def test_old_machine_keeps_its_proof_when_the_standby_that_rejected_it_answers_again(open_mesh):
+    """The standby may have been returned to a snapshot from before the restore."""
+    mesh = open_mesh("birch", standby="birch")
+    claim = mesh["birch"].ask(Service.FAILOVER, GetFailoverPlan(), FailoverPlan).claim
+    proof = get_bundle(rebuild(mesh, "birch"))
+    mesh.boot(OLD)
+    old = mesh[OLD]
+    rejection = PeerProbeResult(
+        "birch", "", None, "revoked", refusal=errors.ErrorCode.REVOKED.value
+    )
+    old.ask(Service.FAILOVER, ReportProbeResults((rejection,)), Ack)
+    offer(old, proof)
+    assert old.broker.subsystems.node.fenced_by == "birch"
+
+    old.ask(Service.FAILOVER, ReportProbeResults((PeerProbeResult("birch", "", claim),)), Ack)
+    mesh.boot(OLD)
+    assert is_fenced(mesh)
+    assert get_bundle(old) == proof
 
 
 @pytest.mark.long
