@@ -45,7 +45,7 @@ is_dead() {{
   case $answer in
     *'"revoked"'*true*' 200' | *urn:ietf:params:acme:*' 404') return 0 ;;
     *'"revoked"'*false*' 200') return 1 ;;
-    *suggestedWindow*' 200') answer="its certmesh is too old, so upgrade it" ;;
+    *suggestedWindow*' 200') answer="its release is too old, so upgrade the CA" ;;
   esac
   echo "The CA did not say whether $1 still works: $answer" >&2
   echo "Check it with: certmesh acme show. Then run this setup again." >&2
