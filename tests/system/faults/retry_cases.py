@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.twofactor.totp import TOTP
 
 from broker.common.clock import wall_clock_s
+from broker.server.cluster.failover import twin_state
 from broker.wire.access import SetOwner
 from broker.wire.approval import ApprovalListView, DecideApproval, ListApprovals
 from broker.wire.authority import CAInfoView, GetCAInfo, LockAuthority, UnlockAuthority
@@ -161,6 +162,9 @@ def create_mesh_for_retry_cases(directory: Path) -> PreparedMesh:
     broker.dispatch_request_batch(
         [(broker.register_worker(Service.CONSOLE), approval, secrets.token_bytes(16))]
     )
+    # The real broker listens elsewhere, and has no worker that could call this one's address.
+    record = twin_state.TwinRecord(broker.subsystems.node.membership.member_id)
+    twin_state.write_record(broker.paths, record)
     broker.ledger.close()
     return PreparedMesh(home, peers, ticket_id)
 
