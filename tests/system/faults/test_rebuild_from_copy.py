@@ -74,6 +74,8 @@ def test_copy_rebuilds_the_ca_in_each_phase_of_a_rollover(runner, phase):
     wait_for_phase(runner, "new", "standby list", "serving")
     assert runner.ask("new", "ca rollover status")["phase"] == phase
     run(runner, "birch", "cert renew --timeout 100s")
+    # Until birch's next heartbeat, the CA cannot know that its backup was complete.
+    eventually(lambda: not runner.ask("new", "login revoke phone --dry-run").get("problems"))
     assert runner.ask("new", "review list")["reviews"] == []
     revoke_onto_crl(runner, "new", "birch", "phone")
     if phase == "trusting":
