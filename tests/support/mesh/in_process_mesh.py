@@ -109,6 +109,7 @@ from tests.support.mesh.in_process_broker import (
     make_join_request,
     peer_from_certificate,
 )
+from tests.support.open_ledgers import close_after_test
 from workers.failover.probe_rules import build_twin_result, make_probe_result
 from workers.heartbeat.heartbeat_rules import build_heartbeat, omit_unneeded_reports
 
@@ -218,7 +219,7 @@ class InProcessNode:
         broker = self.broker
         broker.ledger.close()
         meanwhile()
-        ledger = open_local_ledger(broker.settings, broker.paths, node=self.host)
+        ledger = close_after_test(open_local_ledger(broker.settings, broker.paths, node=self.host))
         broker.replace_subsystems_and_dispatcher(
             build_subsystems(broker.settings, broker.paths, ledger)
         )
